@@ -35,10 +35,12 @@ pub(crate) fn check(clients: &Clients, rng: &mut Rng) -> Result<()> {
     os::with_disk(slow, |disk| disk.value_bytes_per_second = Some(SLOW_BYTES_PER_SECOND));
     // A Redis client on the slow node would wait for it anyway.
     let other = (slow + rng.u8(..clients.shape.nodes - 1)) % clients.shape.nodes + 1;
-    let (db, value) = (clients.level(APPLICATION, Some(other)), "x".repeat(VALUE_BYTES));
+    let db = clients.level(APPLICATION, Some(other));
+    let value = "x".repeat(VALUE_BYTES);
     read_beside(clients, slow, |key| Ok(clients.block_on(db.put(key, &value)).map(drop)?)).context("beside puts")?;
     // The request is small, so only the executor can throttle it.
-    let (mut redis, offset) = (Redis::connect(clients, APPLICATION, other)?, VALUE_BYTES.to_string());
+    let mut redis = Redis::connect(clients, APPLICATION, other)?;
+    let offset = VALUE_BYTES.to_string();
     read_beside(clients, slow, |key| Ok(redis.call(&["SETRANGE", key, &offset, "x"]).map(drop)?))
         .context("beside Redis procedures")
 }
@@ -47,7 +49,8 @@ pub(crate) fn check(clients: &Clients, rng: &mut Rng) -> Result<()> {
 fn read_beside(clients: &Clients, slow: Host, mut write: impl FnMut(&str) -> Result<()> + Send) -> Result<()> {
     // The native client would move to the leader.
     let mut reader = Redis::connect(clients, STRANGER, slow)?;
-    let (end, mut slowest) = (os::now() + WRITE_TIME, Duration::ZERO);
+    let end = os::now() + WRITE_TIME;
+    let mut slowest = Duration::ZERO;
     let mut read = || {
         let began = os::now();
         reader.call(&["GET", "other/key"]).map(|_| slowest = slowest.max(os::now() - began))

@@ -177,7 +177,8 @@ impl Cluster {
 
     /// Returns whether the cluster reports a node as a voter.
     fn is_voter(&self, host: Host) -> bool {
-        let (admin, address) = (self.clients.native(ADMIN, None), grpc_address(host).to_string());
+        let admin = self.clients.native(ADMIN, None);
+        let address = grpc_address(host).to_string();
         let members = self.clients.block_on(admin.members()).map(|it| it.members).unwrap_or_default();
         members.iter().any(|it| it.client_address == address && it.role == "voter")
     }
@@ -244,7 +245,9 @@ impl Cluster {
     }
 
     fn launch(&mut self, host: Host) -> Result<()> {
-        let (shape, disk, is_embedded) = (self.shape.clone(), self.disk_path(host), self.rng.u8(..4) == 0);
+        let shape = self.shape.clone();
+        let disk = self.disk_path(host);
+        let is_embedded = self.rng.u8(..4) == 0;
         let clock_percent = self.rng.u32(shape.clock_percents.0..=shape.clock_percents.1);
         note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
         count(&format!("starts with storage: {:?}", shape.store(host)));

@@ -33,10 +33,12 @@ pub(crate) fn term(clients: &Clients) -> u64 {
 /// Checks that large values cross each link once, that every node then serves a read at the first attempt, and that
 /// there has been no election since `first_term`.
 pub(crate) fn check(clients: &Clients, network: &Network, first_term: u64, rng: &mut Rng) -> Result<()> {
-    let (admin, db) = (clients.native(ADMIN, None), clients.level(ADMIN, None));
+    let admin = clients.native(ADMIN, None);
+    let db = clients.level(ADMIN, None);
     // This also finds the leader, so that no follower has to forward the values.
     clients.block_on(db.del("large"))?;
-    let (began, bytes_before) = (os::now(), network.peer_bytes());
+    let began = os::now();
+    let bytes_before = network.peer_bytes();
     let value: Bytes = std::iter::repeat_with(|| rng.u8(..)).take(VALUE_BYTES).collect();
     clients.block_on(try_join_all((0..VALUES).map(|_| db.put("large", value.clone()))))?;
     let written = statuses(clients)?.iter().map(|status| status.commit_index).max();
@@ -48,7 +50,8 @@ pub(crate) fn check(clients: &Clients, network: &Network, first_term: u64, rng: 
         let endpoint = grpc_address(host).to_string();
         clients.block_on(admin.check_reads(&endpoint)).with_context(|| format!("a read at n{host} has failed"))?;
     }
-    let (bytes, seconds) = (network.peer_bytes() - bytes_before, (os::now() - began).as_secs_f64());
+    let bytes = network.peer_bytes() - bytes_before;
+    let seconds = (os::now() - began).as_secs_f64();
     let per_follower = 1.1 * (VALUES * VALUE_BYTES) as f64 + IDLE_RATE * seconds;
     let bytes_max = per_follower as usize * usize::from(clients.shape.nodes - 1);
     note(format_args!("the links carried {bytes} bytes in {seconds:.1} s, of at most {bytes_max}"));

@@ -90,7 +90,8 @@ impl Faults<'_> {
             if shape.is_steady {
                 continue;
             }
-            let (fault, outage) = (pick(&mut self.rng, &shape.faults), up_to(&mut self.rng, shape.outage_max));
+            let fault = pick(&mut self.rng, &shape.faults);
+            let outage = up_to(&mut self.rng, shape.outage_max);
             let host = if [FlipBit, Replace].contains(&fault) { shape.fragile } else { self.rng.u8(1..=shape.nodes) };
             note(format_args!("fault: {fault:?} at n{host} for {outage:.3?}"));
             count(&format!("faults: {fault:?}"));
@@ -118,7 +119,8 @@ impl Faults<'_> {
     }
 
     fn inject(&mut self, fault: Fault, host: Host, outage: Duration) -> Result<()> {
-        let (until, nodes) = (os::now() + outage, self.cluster.shape.nodes);
+        let until = os::now() + outage;
+        let nodes = self.cluster.shape.nodes;
         match fault {
             Kill | KillAll | PowerCut | PowerCutAll => {
                 let hosts = if [KillAll, PowerCutAll].contains(&fault) { 1..=nodes } else { host..=host };
@@ -223,7 +225,8 @@ impl Faults<'_> {
 
     /// Starts an operator's command, which may fail.
     fn administer(&self, command: Fault, host: Host) {
-        let (admin, address) = (self.clients.native(ADMIN, None), grpc_address(host).to_string());
+        let admin = self.clients.native(ADMIN, None);
+        let address = grpc_address(host).to_string();
         self.clients.runtime.spawn(async move {
             let run = async {
                 let members = admin.members().await?.members;
@@ -253,7 +256,8 @@ async fn compact(clients: &Clients, host: Host, includes_history: bool) -> Resul
     }
     if clients.shape.profile == Profile::TinyDisks {
         // A snapshot file would not fit.
-        let (admin, hosts) = (clients.native(ADMIN, Some(host)), 1..=clients.shape.nodes);
+        let admin = clients.native(ADMIN, Some(host));
+        let hosts = 1..=clients.shape.nodes;
         let addresses: Vec<_> = hosts.map(|host| grpc_address(host).to_string()).collect();
         for address in &addresses {
             admin.defragment(address).await?;

@@ -95,11 +95,12 @@ impl Network {
     }
 
     async fn relay(&self, Dial { stream, from, to }: Dial) -> io::Result<()> {
-        let (there, back) = ((host(from), host(to)), (host(to), host(from)));
+        let there = (host(from), host(to));
+        let back = (host(to), host(from));
         self.arrive(there, self.send(there, 0)).await;
         let Some(accepted) = os::deliver(from, to) else { return Ok(()) };
-        let (client, server) =
-            (UnixStream::from_std(stream)?.into_split(), UnixStream::from_std(accepted)?.into_split());
+        let client = UnixStream::from_std(stream)?.into_split();
+        let server = UnixStream::from_std(accepted)?.into_split();
         tokio::join!(self.carry(there, client.0, server.1), self.carry(back, server.0, client.1));
         Ok(())
     }
@@ -130,7 +131,8 @@ impl Network {
 
     /// Queues a packet on a link, and returns the time of its arrival.
     fn send(&self, hosts: (Host, Host), bytes: usize) -> Duration {
-        let (now, mut rng) = (os::now(), self.rng.lock().fork());
+        let now = os::now();
+        let mut rng = self.rng.lock().fork();
         self.with_link(hosts, |link| {
             link.free_at =
                 link.free_at.max(now) + Duration::from_secs_f64(bytes as f64 * 8.0 / link.bits_per_second as f64);

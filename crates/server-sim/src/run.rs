@@ -168,7 +168,8 @@ fn check_replicas(clients: &Clients) {
 /// Checks that clients who have left hold no memory (C34).
 fn check_memory(clients: &Clients) {
     for host in 1..=clients.shape.nodes {
-        let (admin, endpoint) = (clients.native(ADMIN, Some(host)), grpc_address(host).to_string());
+        let admin = clients.native(ADMIN, Some(host));
+        let endpoint = grpc_address(host).to_string();
         eventually("all client memory is released", || {
             let usage = clients.block_on(admin.heaviest_clients(&endpoint))?;
             ensure!(usage.memory_bytes <= REQUEST_BYTES_MAX, "n{host} reports {usage:?}");

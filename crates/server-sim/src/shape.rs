@@ -126,7 +126,8 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 
 impl Shape {
     pub(crate) fn new(rng: &mut Rng, profile: Profile) -> Shape {
-        let (nodes, has_slow_links) = (pick(rng, &[3, 3, 3, 4, 5]), profile == Profile::SlowLinks);
+        let nodes = pick(rng, &[3, 3, 3, 4, 5]);
+        let has_slow_links = profile == Profile::SlowLinks;
         let think_time = millis(pick(rng, &[100, 100, 300]));
         let has_small_limits = rng.u8(..5) > 0 || profile == Profile::TinyDisks;
         let shape = Shape {
@@ -197,8 +198,12 @@ impl Shape {
 
     /// Removes everything that causes elections or snapshots without a fault.
     fn steady(self) -> Shape {
-        let (is_steady, ends_with_restarts, prefers_leader_without_redis) = (true, false, false);
-        let (quota_bytes, log_entries_max, clock_percents) = (None, 100_000, (100, 100));
+        let is_steady = true;
+        let ends_with_restarts = false;
+        let prefers_leader_without_redis = false;
+        let quota_bytes = None;
+        let log_entries_max = 100_000;
+        let clock_percents = (100, 100);
         Shape {
             is_steady,
             held_gaps_percent: 0,
@@ -214,9 +219,14 @@ impl Shape {
 
     /// Selects buffers that bulk writes fill quickly, and removes all other bottlenecks.
     fn for_bulk_writes(self) -> Shape {
-        let (has_users, has_small_limits, without_redis, memory_bytes) = (true, true, None, 1 << 20);
+        let has_users = true;
+        let has_small_limits = true;
+        let without_redis = None;
+        let memory_bytes = 1 << 20;
         // A node does not request throttling in its first 10 s.
-        let (duration, sync_time_max, link_delay_max) = (Duration::from_secs(10), millis(2), millis(2));
+        let duration = Duration::from_secs(10);
+        let sync_time_max = millis(2);
+        let link_delay_max = millis(2);
         Shape {
             has_users,
             has_small_limits,

@@ -27,7 +27,8 @@ struct Place;
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (time, host) = (os::now().as_secs_f64(), os::host());
+        let time = os::now().as_secs_f64();
+        let host = os::host();
         if host == os::CLIENTS { write!(f, "{time:10.6}   ") } else { write!(f, "{time:10.6} n{host}") }
     }
 }
@@ -44,7 +45,8 @@ struct Log;
 
 impl io::Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let (text, host) = (String::from_utf8_lossy(line), os::host());
+        let text = String::from_utf8_lossy(line);
+        let host = os::host();
         print!("{text}");
         COUNTED.iter().filter(|it| text.contains(*it)).for_each(|it| count(&format!("nodes: {it}")));
         let is_excused = || host == os::CLIENTS || os::with_disk(host, |disk| disk.is_damaged);

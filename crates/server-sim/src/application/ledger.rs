@@ -46,7 +46,8 @@ impl ExternalState for Ledger {
         commands: &[(Index, Bytes)],
         position: &StatePosition,
     ) -> Result<Vec<Bytes>, ExternalError> {
-        let (mut text, mut replies) = (self.text.clone(), Vec::new());
+        let mut text = self.text.clone();
+        let mut replies = Vec::new();
         for (_, command) in commands {
             text.extend([str::from_utf8(command)?, "\n"]);
             replies.push(text.clone().into());

@@ -193,7 +193,8 @@ impl Application {
             (options.replica.log_entries_max, options.replica.log_entries_kept) = (12, 6);
         });
         let node = builder.start().await?;
-        let (watched, failures) = (node.clone(), self.failures.clone());
+        let watched = node.clone();
+        let failures = self.failures.clone();
         tokio::spawn(async move {
             let reason = watched.stopped().await;
             if reason != StopReason::Shutdown {

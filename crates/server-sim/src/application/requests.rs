@@ -131,7 +131,8 @@ async fn catch_up(node: &Node) -> Outcome<Vec<String>> {
 }
 
 async fn subscribe(node: &Node) -> Vec<String> {
-    let (mut subscription, mut entries) = (node.subscribe(Index(1)), Vec::new());
+    let mut subscription = node.subscribe(Index(1));
+    let mut entries = Vec::new();
     let read = async {
         while let Some(next) = subscription.next().await {
             match next {
@@ -148,7 +149,8 @@ async fn subscribe(node: &Node) -> Vec<String> {
 }
 
 async fn observe(node: &Node) -> Vec<String> {
-    let (mut observer, status) = (node.observe(Detail::Traffic), node.raft_status());
+    let mut observer = node.observe(Detail::Traffic);
+    let status = node.raft_status();
     let mut leaders = vec![(status.term, status.leader)];
     let read = async {
         while let Some(observation) = observer.next().await {

@@ -97,7 +97,8 @@ impl Etcd {
     }
 
     fn post_with(&self, token: &str, path: &str, request: &Value) -> Outcome<Value> {
-        let (mut channel, body) = (self.channel.clone(), Body::new(request.to_string()));
+        let mut channel = self.channel.clone();
+        let body = Body::new(request.to_string());
         let post = async {
             let request = Request::post(format!("/v3/{path}")).header(AUTHORIZATION, token).body(body)?;
             poll_fn(|context| channel.poll_ready(context)).await?;
@@ -118,7 +119,8 @@ impl Etcd {
 
     /// Returns the write's revision.
     pub(crate) fn put(&self, key: &str, value: &str, lease: i64) -> Outcome<i64> {
-        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let key = key.to_owned().into();
+        let value = value.to_owned().into();
         let pb::PutResponse { header, .. } =
             self.call("kv/put", pb::PutRequest { key, value, lease, ..Default::default() })?;
         Ok(header.unwrap_or_default().revision)

@@ -147,7 +147,8 @@ impl Clients {
 
 /// Retries something that must succeed within the recovery timeout.
 pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Result<T>) -> T {
-    let (deadline, mut pause) = (os::now() + RECOVERY_TIMEOUT, millis(100));
+    let deadline = os::now() + RECOVERY_TIMEOUT;
+    let mut pause = millis(100);
     loop {
         match attempt() {
             Ok(value) => return value,

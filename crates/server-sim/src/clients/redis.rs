@@ -90,7 +90,8 @@ impl Redis {
     pub(crate) fn open(clients: &Clients, host: Host) -> Outcome<Redis> {
         let stream = clients.runtime.block_on(TcpStream::connect(SocketAddr::from(redis_address(host))));
         let stream = stream.map_err(|error| Failure::Rejected(error.to_string()))?;
-        let (runtime, timeout) = (clients.runtime.clone(), clients.shape.client_timeout);
+        let runtime = clients.runtime.clone();
+        let timeout = clients.shape.client_timeout;
         let socket = Socket { runtime, stream, timeout, has_timed_out: false };
         Ok(Redis { clients: clients.clone(), socket, parser: Parser::new(), is_broken: false })
     }

@@ -116,7 +116,8 @@ impl Disk {
     /// Prepares for a write to `range`, or for an allocation if `has_data` is false.
     pub(super) fn before_write(&mut self, fd: BorrowedFd<'_>, range: Range<u64>, has_data: bool) -> io::Result<()> {
         self.count_operation()?;
-        let (stat, len) = (rustix::fs::fstat(fd)?, range.end - range.start);
+        let stat = rustix::fs::fstat(fd)?;
+        let len = range.end - range.start;
         let unallocated = range.end.saturating_sub(stat.st_blocks as u64 * 512).min(len);
         if unallocated > 0 && unallocated > self.free_bytes() {
             // In a sparse file, the range may be allocated nevertheless.
@@ -142,7 +143,8 @@ impl Disk {
             Some(found) => found,
             None => (File::open(path_of(&fd))?, Vec::new()),
         };
-        let (len, mut bytes) = (stat.st_size as u64, vec![0; (range.end - range.start) as usize]);
+        let len = stat.st_size as u64;
+        let mut bytes = vec![0; (range.end - range.start) as usize];
         file.read_exact_at(&mut bytes[..range.end.min(len).saturating_sub(range.start) as usize], range.start)?;
         self.changes += 1;
         // A page that is written again is dirty again.
@@ -228,7 +230,9 @@ impl Disk {
     /// Keeps a prefix of the unsynced changes: the same for the whole file, or another one for each sector.
     fn surviving_content(&mut self, mut content: Vec<u8>, inode: u64) -> Vec<u8> {
         let Some((_, undos)) = self.files.get(&inode) else { return content };
-        let (kept, is_torn, mut sectors) = (self.rng.usize(..=undos.len()), self.rng.bool(), BTreeMap::new());
+        let kept = self.rng.usize(..=undos.len());
+        let is_torn = self.rng.bool();
+        let mut sectors = BTreeMap::new();
         for (number, undo) in undos.iter().enumerate().rev() {
             let end = (undo.offset + undo.bytes.len()).min(content.len());
             for sector in undo.offset / SECTOR..end.div_ceil(SECTOR) {

@@ -235,7 +235,8 @@ hooks! {
     }
 
     fn flock(fd: c_int, operation: c_int) -> c_int {
-        let (inode, kernel) = (inode(BorrowedFd::borrow_raw(fd))?, &mut *kernel());
+        let inode = inode(BorrowedFd::borrow_raw(fd))?;
+        let kernel = &mut *kernel();
         kernel.held.push((kernel.scheduler.process_id(), fd, inode));
         checked(flock(fd, operation))
     }
@@ -268,7 +269,8 @@ extern "C" fn run_thread(thread: *mut c_void) -> *mut c_void {
 }
 
 fn deadline(time: &timespec, is_absolute: bool) -> Option<Duration> {
-    let (time, scheduler) = (Duration::new(time.tv_sec as u64, time.tv_nsec as u32), &mut kernel().scheduler);
+    let time = Duration::new(time.tv_sec as u64, time.tv_nsec as u32);
+    let scheduler = &mut kernel().scheduler;
     let timeout = if is_absolute { time.saturating_sub(scheduler.read_clock(false)) } else { time };
     scheduler.deadline(timeout)
 }
@@ -280,7 +282,8 @@ fn sleep(time: &timespec, is_absolute: bool) -> c_int {
 
 /// Serves the futex operations behind the locks, channels and parking of the standard library and of `parking_lot`.
 unsafe fn futex(word: *mut u32, operation: c_int, value: u32, timeout: Option<&timespec>) -> io::Result<c_long> {
-    let (event, operation) = (Event::Futex(word as usize), operation & !libc::FUTEX_PRIVATE_FLAG);
+    let event = Event::Futex(word as usize);
+    let operation = operation & !libc::FUTEX_PRIVATE_FLAG;
     if operation == libc::FUTEX_WAKE {
         let count = kernel().scheduler.wake(event, value as usize);
         if kernel().scheduler.is_preempted() {
@@ -307,7 +310,8 @@ unsafe fn fill_randomly(buffer: *mut u8, len: usize) -> usize {
 
 /// Gives a socket to the running process.
 fn hand_over(kernel: &mut Kernel, socket: OwnedFd) -> io::Result<RawFd> {
-    let (inode, fd) = (inode(&socket)?, socket.into_raw_fd());
+    let inode = inode(&socket)?;
+    let fd = socket.into_raw_fd();
     kernel.held.push((kernel.scheduler.process_id(), fd, inode));
     Ok(fd)
 }
@@ -319,7 +323,8 @@ unsafe fn read_address(address: *const sockaddr) -> SocketAddrV4 {
 }
 
 unsafe fn write_address(address: SocketAddrV4, out: *mut sockaddr, len: *mut socklen_t) -> c_int {
-    let (sin_addr, sin_port) = (libc::in_addr { s_addr: address.ip().to_bits().to_be() }, address.port().to_be());
+    let sin_addr = libc::in_addr { s_addr: address.ip().to_bits().to_be() };
+    let sin_port = address.port().to_be();
     let address = sockaddr_in { sin_family: libc::AF_INET as _, sin_port, sin_addr, sin_zero: [0; 8] };
     // SAFETY: a caller that wants the address has room for an IPv4 address.
     unsafe {
@@ -337,7 +342,8 @@ unsafe fn on_disk<T>(
     work: impl FnOnce(&mut Disk, BorrowedFd<'_>) -> io::Result<T>,
 ) -> io::Result<Option<T>> {
     // SAFETY: the hook's caller keeps the descriptor open.
-    let (fd, kernel) = (unsafe { BorrowedFd::borrow_raw(fd) }, &mut *kernel());
+    let fd = unsafe { BorrowedFd::borrow_raw(fd) };
+    let kernel = &mut *kernel();
     let is_stored = [libc::S_IFREG, libc::S_IFDIR].contains(&(rustix::fs::fstat(fd)?.st_mode & libc::S_IFMT));
     let disk = kernel.disks.get_mut(&kernel.scheduler.process().host).filter(|_| is_stored);
     disk.map(|disk| work(disk, fd)).transpose()
@@ -380,7 +386,8 @@ pub(super) fn open_gate(gate: Gate) {
 
 pub(super) fn wait_at_gate(gate: Gate) {
     while gate.swap(0, Ordering::SeqCst) == 0 {
-        let (operation, no_timeout) = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG, ptr::null::<timespec>());
+        let operation = libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
+        let no_timeout = ptr::null::<timespec>();
         // SAFETY: gates are never freed.
         unsafe { libc::syscall(libc::SYS_futex, gate.as_ptr(), operation, 0, no_timeout) };
     }

@@ -77,7 +77,8 @@ fn with_kernel<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
 
 /// Makes the calling thread the first simulated one. Each new connection is sent to `dials`.
 pub(crate) fn boot(mut rng: Rng, dials: UnboundedSender<Dial>) {
-    let (scheduler, sockets) = (Scheduler::new(rng.fork()), Sockets::new(dials));
+    let scheduler = Scheduler::new(rng.fork());
+    let sockets = Sockets::new(dials);
     KERNEL.get_or_init(|| Mutex::new(Kernel { rng, scheduler, sockets, disks: BTreeMap::new(), held: Vec::new() }));
     IS_SIMULATED.set(true);
 }

@@ -119,8 +119,8 @@ impl Scheduler {
     pub(super) fn read_clock(&mut self, is_wall: bool) -> Duration {
         self.now += READING;
         let Process { clock_percent, wall_offset_millis, .. } = *self.process();
-        let (elapsed, offset) =
-            (self.now * clock_percent / 100, Duration::from_millis(wall_offset_millis.unsigned_abs()));
+        let elapsed = self.now * clock_percent / 100;
+        let offset = Duration::from_millis(wall_offset_millis.unsigned_abs());
         match is_wall {
             false => UPTIME + elapsed,
             true if wall_offset_millis < 0 => UNIX_TIME + elapsed - offset,
@@ -135,7 +135,8 @@ impl Scheduler {
 
     /// Adds a thread to the running process. It waits at `gate`.
     pub(super) fn add_thread(&mut self, gate: Gate, handle: libc::pthread_t) {
-        let (process, due) = (self.process_id(), Some(self.now + self.latency()));
+        let process = self.process_id();
+        let due = Some(self.now + self.latency());
         self.threads.push(Thread { gate, handle, process, name: String::new(), event: None, due });
     }
 
@@ -215,7 +216,8 @@ fn suspend(event: Option<Event>, deadline: Option<Duration>) -> bool {
     let (own, next) = {
         let scheduler = &mut kernel().scheduler;
         let due = deadline.map(|deadline| deadline.max(scheduler.now) + scheduler.latency());
-        let (is_dead, thread) = (scheduler.process().is_dead, &mut scheduler.threads[0]);
+        let is_dead = scheduler.process().is_dead;
+        let thread = &mut scheduler.threads[0];
         // A process can be killed before its first thread has joined it.
         (thread.event, thread.due) = if is_dead { (None, None) } else { (event, due) };
         (thread.gate, scheduler.switch())

@@ -75,7 +75,8 @@ impl Sockets {
 
     pub(super) fn listen(&mut self, fd: impl AsFd, process: ProcessId) -> io::Result<()> {
         let socket = self.socket(fd)?;
-        let (address, far) = (socket.local, socket.far.take().ok_or(Errno::INVAL)?);
+        let address = socket.local;
+        let far = socket.far.take().ok_or(Errno::INVAL)?;
         self.listeners.insert(address, Listener { process, far, queue: VecDeque::new() });
         Ok(())
     }

@@ -73,8 +73,10 @@ fn knock(client: &mut Client) {
 }
 
 fn native(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
-    let (host, is_usual) = (client.any_host(), client.rng.u8(..4) > 0);
-    let (admin, db) = (client.clients.native(user, Some(host)), client.clients.level(user, Some(host)));
+    let host = client.any_host();
+    let is_usual = client.rng.u8(..4) > 0;
+    let admin = client.clients.native(user, Some(host));
+    let db = client.clients.level(user, Some(host));
     client.clients.block_on(async {
         match (is_write, is_usual) {
             (true, true) => Ok(db.put(KEY, "1").await.map(drop)?),
@@ -103,7 +105,8 @@ fn redis(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
     let writes =
         ["SET secret 1", "APPEND secret 1", "EVAL redis.call('SET','secret',1) 0", "PUBLISH secret 1", "FLUSHALL"];
     let reads = ["GET secret", "GET secret", "KEYS *", "DBSIZE", "SUBSCRIBE secret"];
-    let (request, host) = (pick(&mut client.rng, if is_write { &writes } else { &reads }), client.redis_host());
+    let request = pick(&mut client.rng, if is_write { &writes } else { &reads });
+    let host = client.redis_host();
     let mut redis = Redis::open(&client.clients, host)?;
     let login = client.clients.greeting(user);
     let commands = [&login, "READONLY", request].map(|line| line.split(' ').collect::<Vec<_>>());

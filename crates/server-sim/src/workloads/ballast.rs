@@ -93,7 +93,8 @@ fn outgrow_one_disk(client: &mut Client) {
         clients.block_on(other().put(PREFIX, "last"))?;
         for host in 1..=nodes {
             // The others must compact their logs, even if the small node cannot.
-            let (admin, address) = (clients.native(ADMIN, Some(host)), grpc_address(host).to_string());
+            let admin = clients.native(ADMIN, Some(host));
+            let address = grpc_address(host).to_string();
             drop(clients.block_on(async { timeout(millis(5000), admin.defragment(&address)).await }));
         }
         let found = clients.block_on(clients.level(ADMIN, Some(small)).get_with(ReadAt::Stale, PREFIX))?;

@@ -104,7 +104,8 @@ async fn audit(db: &Level, read: Read, pause: Duration) -> Result<()> {
 /// Reads all accounts at one revision. Where that takes several requests, there is a pause between them.
 async fn balances(db: &Level, read: Read, pause: Duration) -> Result<Vec<i64>> {
     let accounts: &Accounts = &db.sublevel("bank")?;
-    let (first, others) = ((0, 0), all_accounts().skip(1));
+    let first = (0, 0);
+    let others = all_accounts().skip(1);
     match read {
         Read::Scan => accounts.scan(..).values().collect_all().await,
         Read::ReverseScan => accounts.scan(..).reverse().values().collect_all().await,

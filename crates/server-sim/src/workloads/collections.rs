@@ -50,7 +50,8 @@ struct Model {
 
 /// Writes the initial collections, before the cluster has users.
 pub(crate) fn fill(clients: &Clients) {
-    let (model, host) = (Model::new(), if clients.shape.without_redis == Some(1) { 2 } else { 1 });
+    let model = Model::new();
+    let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
     let members = model.sorted_set.iter().flat_map(|(score, member)| [score.to_string(), member.clone()]);
     let fields = model.hash.iter().flat_map(|(field, value)| [field.clone(), value.clone()]);
     let contents = [("RPUSH", model.list.clone()), ("ZADD", members.collect()), ("HSET", fields.collect())];
@@ -168,7 +169,8 @@ impl Model {
         let key = self.key(kind);
         let choice = rng.u8(..5);
         let len = [self.list.len(), self.sorted_set.len(), self.hash.len()][kind];
-        let (at, removed) = (rng.usize(..len), rng.usize(..len.div_ceil(8)));
+        let at = rng.usize(..len);
+        let removed = rng.usize(..len.div_ceil(8));
         self.command = match (kind, choice) {
             (_, 0) => {
                 self.keys[kind] = (self.keys[kind] + rng.u8(1..3)) % 3;
@@ -192,7 +194,8 @@ impl Model {
             (1, _) => {
                 // The member may have been removed, and its rows may not be deleted yet.
                 let number = rng.u32(..FIRST_LEN);
-                let (score, member) = (number * 1000 + rng.u32(..2), format!("first{number}"));
+                let score = number * 1000 + rng.u32(..2);
+                let member = format!("first{number}");
                 self.sorted_set.retain(|_, other| *other != member);
                 self.sorted_set.insert(score, member.clone());
                 format!("ZADD {key} {score} {member}")

@@ -56,7 +56,8 @@ impl Workload for Commands {
 
     fn run(&self, client: &mut Client) {
         let families = [families(REDIS_7_0), families(include_str!("commands.txt"))].concat();
-        let (mut generator, database) = (Generator::new(client.rng.u64(..), &families), &mut *self.0.lock());
+        let mut generator = Generator::new(client.rng.u64(..), &families);
+        let database = &mut *self.0.lock();
         while client.think(2) && *database < DATABASES {
             let Ok(mut pair) = connect(client, *database) else { continue };
             let units: Vec<Unit> = (0..PIPELINE_LEN).map(|_| unit(client, &mut generator, *database)).collect();
@@ -120,7 +121,8 @@ fn unit(client: &mut Client, generator: &mut Generator, database: u8) -> Unit {
 
 /// Runs a pipeline on a node, and repeats what took effect on the in-memory store. Fails if that is not known.
 fn compare(client: &mut Client, [node, memory]: &mut [Redis; 2], units: &[Unit]) -> Outcome<()> {
-    let (pause_max, mut compared) = (millis(pick(&mut client.rng, &[0, 10])), Vec::new());
+    let pause_max = millis(pick(&mut client.rng, &[0, 10]));
+    let mut compared = Vec::new();
     let words = |unit: &Unit| unit.iter().map(|command| command.words.clone()).collect::<Vec<_>>();
     for unit in units {
         node.send(&words(unit));

@@ -23,7 +23,8 @@ impl Workload for Counters {
     }
 
     fn run(&self, client: &mut Client) {
-        let (mut serial, mut sums) = (0, BTreeMap::new());
+        let mut serial = 0;
+        let mut sums = BTreeMap::new();
         while client.think(6) {
             let mut rng = client.rng.fork();
             if client.redis(|redis| increment(redis, serial, &mut sums, &mut rng)).is_err() {
@@ -36,7 +37,8 @@ impl Workload for Counters {
 }
 
 fn increment(redis: &mut Redis, serial: u32, sums: &mut BTreeMap<[String; 4], i64>, rng: &mut Rng) -> Outcome<()> {
-    let (is_hash, pause_max) = (rng.bool(), millis(pick(rng, &[2, 10])));
+    let is_hash = rng.bool();
+    let pause_max = millis(pick(rng, &[2, 10]));
     let key = format!("counters/{serial}/{is_hash}");
     let commands = [(); PIPELINE_LEN].map(|()| {
         let field = pick(rng, &["a", "b", "c"]);
@@ -46,7 +48,8 @@ fn increment(redis: &mut Redis, serial: u32, sums: &mut BTreeMap<[String; 4], i6
         command.map(str::to_owned)
     });
     for command in commands {
-        let (reply, sum) = (redis.receive()?, sums.entry(command.clone()).or_default());
+        let reply = redis.receive()?;
+        let sum = sums.entry(command.clone()).or_default();
         *sum += 1;
         count("counters incremented");
         if reply != Reply::Int(*sum) && reply != Reply::text(sum.to_string()) {

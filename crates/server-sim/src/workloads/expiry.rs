@@ -97,8 +97,10 @@ fn observe(client: &mut Client, kind: Kind) -> Outcome<()> {
 
 /// Returns the earliest time at which the TTL may have started.
 fn create(client: &mut Client, key: &str, kind: Kind, ttl: Duration) -> Outcome<Duration> {
-    let (began, unix_time) = (os::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    let (relative, absolute) = (ttl.as_millis().to_string(), (unix_time + ttl).as_millis().to_string());
+    let began = os::now();
+    let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let relative = ttl.as_millis().to_string();
+    let absolute = (unix_time + ttl).as_millis().to_string();
     let command: &[&str] = match kind {
         Kind::String => &["SET", key, "1", "PX", &relative],
         Kind::StringAt => &["SET", key, "1", "PXAT", &absolute],

@@ -47,7 +47,8 @@ impl Workload for Ledgers {
     }
 
     fn check(&self, client: &mut Client) {
-        let (clients, hosts) = (&client.clients, 1..=client.shape().nodes);
+        let clients = &client.clients;
+        let hosts = 1..=client.shape().nodes;
         for host in hosts.clone() {
             retry(clients, host, REJOINED, &Request::Join);
             retry(clients, host, STEADY, &Request::SetMetadata(format!("host {host}")));
@@ -70,7 +71,8 @@ impl Workload for Ledgers {
 impl Ledgers {
     /// Appends an entry, which every replica's state and the log must then have.
     fn write_and_read(&self, clients: &Clients, host: Host, group: u64) -> Result<()> {
-        let (entry, other) = (format!("last/{:?}", os::now()), host % clients.shape.nodes + 1);
+        let entry = format!("last/{:?}", os::now());
+        let other = host % clients.shape.nodes + 1;
         self.send(clients, host, group, &Request::AppendAndWait(entry.clone()))?;
         // A replica of the other group may not be a member just now.
         if group == STEADY && !self.send(clients, other, group, &Request::ReadStale)?.contains(&entry) {
@@ -106,7 +108,8 @@ impl Ledgers {
                 6 => Request::SetMetadata(entry),
                 _ => Request::Append(entry),
             };
-            let (host, group) = (client.any_host(), pick(&mut client.rng, &GROUPS));
+            let host = client.any_host();
+            let group = pick(&mut client.rng, &GROUPS);
             self.send(&client.clients, host, group, &request).ok();
         }
     }

@@ -89,7 +89,8 @@ pub(crate) enum Name {
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
 pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     use Name::*;
-    let (main, percent) = (pick(rng, &[History, History, Values, Watches, Commands]), pick(rng, &[10, 25, 25, 70]));
+    let main = pick(rng, &[History, History, Values, Watches, Commands]);
+    let percent = pick(rng, &[10, 25, 25, 70]);
     let is_chosen = |name: &Name| match name {
         Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.

@@ -54,7 +54,8 @@ impl Monitor {
     }
 
     fn look_at(&self, client: &Client, host: Host) -> Result<()> {
-        let (admin, address) = (client.clients.native(ADMIN, Some(host)), grpc_address(host).to_string());
+        let admin = client.clients.native(ADMIN, Some(host));
+        let address = grpc_address(host).to_string();
         client.clients.block_on(async {
             let status = admin.status(&address).await?;
             self.note_leader(status.term, status.leader_id);
@@ -81,7 +82,8 @@ impl Monitor {
 fn back_up(client: &mut Client) -> Result<()> {
     // A full store rejects the increment.
     let written = client.native(async |db| db.increment(KEY, 1).await).unwrap_or(0);
-    let (admin, mut bytes) = (client.clients.native(ADMIN, None), Vec::new());
+    let admin = client.clients.native(ADMIN, None);
+    let mut bytes = Vec::new();
     client.clients.block_on(async {
         let mut backup = admin.backup().await?;
         while let Some(piece) = backup.next().await? {

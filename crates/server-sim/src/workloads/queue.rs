@@ -76,7 +76,8 @@ impl Workload for Queue {
 }
 
 fn wait_and_wake(client: &mut Client, wait: &str, wake: &str, delay: Duration) -> Result<()> {
-    let (key, host) = (format!("queue/{}", client.rng.u32(..)), client.redis_host());
+    let key = format!("queue/{}", client.rng.u32(..));
+    let host = client.redis_host();
     let words = |pattern: &str| pattern.split(' ').map(|word| word.replace('@', &key)).collect::<Vec<_>>();
     let mut worker = Redis::connect(&client.clients, APPLICATION, host)?;
     if wait.starts_with("XREADGROUP") {

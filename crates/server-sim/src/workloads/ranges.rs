@@ -155,7 +155,9 @@ impl Model {
         let (result, holds) = pick(&mut self.rng, &results);
         // A missing key has no value to compare.
         let holds = holds && (target != CompareTarget::Value || own.version > 0);
-        let (result, target, target_union) = (result.into(), target.into(), Some(operand));
+        let result = result.into();
+        let target = target.into();
+        let target_union = Some(operand);
         (pb::Compare { key, result, target, target_union, ..Default::default() }, holds)
     }
 
@@ -185,7 +187,8 @@ impl Model {
     fn read_sorted(&mut self, etcd: &Etcd) -> Outcome<()> {
         use SortTarget::*;
         let target = pick(&mut self.rng, &[Key, Version, Create, Mod, Value]);
-        let (order, limit) = (pick(&mut self.rng, &[SortOrder::Ascend, SortOrder::Descend]), self.rng.u8(1..=KEYS));
+        let order = pick(&mut self.rng, &[SortOrder::Ascend, SortOrder::Descend]);
+        let limit = self.rng.u8(1..=KEYS);
         let compare = |one: &pb::KeyValue, other: &pb::KeyValue| match target {
             Key => one.key.cmp(&other.key),
             Version => one.version.cmp(&other.version),
@@ -220,7 +223,8 @@ impl Model {
     fn read_json(&mut self, etcd: &Etcd) -> Outcome<()> {
         let key = self.key();
         let response = etcd.post("kv/range", &json!({ "key": BASE64_STANDARD.encode(&key) }))?;
-        let (found, stored) = (&response["kvs"][0], self.keys.get(&key));
+        let found = &response["kvs"][0];
+        let stored = self.keys.get(&key);
         let expected = stored.map(|it| (BASE64_STANDARD.encode(&it.value), it.mod_revision.to_string())).unzip();
         if json!([found["value"], found["mod_revision"]]) != json!(expected) {
             violation(format_args!("the JSON gateway has returned {response} for {stored:?}"));

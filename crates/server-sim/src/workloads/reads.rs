@@ -40,7 +40,8 @@ impl Workload for Reads {
 }
 
 fn round(client: &mut Client, writer: &Level) -> Outcome<()> {
-    let (host, acknowledged) = (client.any_host(), Cell::new(0));
+    let host = client.any_host();
+    let acknowledged = Cell::new(0);
     let span = (millis(2) + client.shape().link_delay_max) * 6;
     let delays = [(); WAVES].map(|()| up_to(&mut client.rng, span));
     client.move_to(Some(host));

@@ -137,10 +137,11 @@ impl Workload for Revocation {
     }
 
     fn check(&self, client: &mut Client) {
-        let (clients, host) = (client.clients.clone(), client.redis_host());
+        let clients = client.clients.clone();
+        let host = client.redis_host();
         let loss = pick(&mut client.rng, &[Loss::Role, Loss::Secret, Loss::User]);
-        let (db, range) =
-            (clients.level(GUEST, Some(host)), pb::RangeRequest { key: KEY.into(), ..Default::default() });
+        let db = clients.level(GUEST, Some(host));
+        let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
         let (mut redis, etcd, mut watch) = eventually("a new user reads", || {
             clients.set_user(GUEST, ("read", KEY), GUEST.secret())?;
             let mut redis = Redis::connect(&clients, GUEST, host)?;

@@ -36,7 +36,8 @@ impl Workload for Tables {
 
     fn run(&self, client: &mut Client) {
         while client.think(3) {
-            let (mut rng, pause_max) = (client.rng.fork(), client.shape().think_time / 2);
+            let mut rng = client.rng.fork();
+            let pause_max = client.shape().think_time / 2;
             client.native(async |db| round(db, pause_max, &mut rng).await).ok();
         }
     }
@@ -70,7 +71,8 @@ async fn round(db: &Level, pause_max: Duration, rng: &mut Rng) -> Result<()> {
         Some(value) => batch.sublevel(&target).put(write.key()?, value).map(drop),
         None => batch.sublevel(&target).del(write.key()?).map(drop),
     });
-    let (mut watch, mut rows) = (table.watch(..).await?, Rows::new());
+    let mut watch = table.watch(..).await?;
+    let mut rows = Rows::new();
     let mut states = vec![Rows::new()];
     for number in 0..STEPS {
         write(db, &table, &mut rows, number.to_string(), rng).await?;
@@ -123,7 +125,8 @@ async fn write(db: &Level, table: &Table, rows: &mut Rows, value: String, rng: &
             is_put
         }
         3 => {
-            let (limit, is_reverse) = (rng.u32(..3), rng.bool());
+            let limit = rng.u32(..3);
+            let is_reverse = rng.bool();
             let clear = table.clear(key..).limit(limit);
             let clear = if rng.bool() { clear.at(&db.snapshot().await?) } else { clear };
             let keys = ordered(rows.range(key..).map(|(key, _)| *key), is_reverse, limit);
@@ -154,7 +157,8 @@ async fn read(table: &Table, rows: &Rows, rng: &mut Rng) -> Result<()> {
             expect("seek", scan.next().await.transpose()?, rows.range(key..).next().map(|(key, _)| *key));
         }
         _ => {
-            let (limit, is_reverse) = (rng.u32(1..5), rng.bool());
+            let limit = rng.u32(1..5);
+            let is_reverse = rng.bool();
             let scan = table.scan(key..).limit(limit.into());
             let expected = ordered(rows.clone().split_off(&key).into_iter(), is_reverse, limit);
             expect("scan", if is_reverse { scan.reverse() } else { scan }.collect_all().await?, expected);
@@ -169,7 +173,8 @@ fn ordered<T>(items: impl DoubleEndedIterator<Item = T>, is_reverse: bool, limit
 
 /// Returns each different state that a watch shows before the round's last write.
 async fn replay(watch: &mut SublevelWatch<u8, String>) -> Result<Vec<Rows>> {
-    let (mut rows, mut states) = (Rows::new(), Vec::new());
+    let mut rows = Rows::new();
+    let mut states = Vec::new();
     while !rows.contains_key(&LAST) {
         states.push(rows.clone());
         let WatchEvent::Changes(changes) = watch.next_event().await.ok_or(Error::Closed)?? else { continue };

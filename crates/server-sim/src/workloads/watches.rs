@@ -224,7 +224,8 @@ impl Watches {
 
     /// Reads all keys at a revision, or at the latest one if it is 0.
     fn read(&self, etcd: &Etcd, revision: i64) -> Outcome<()> {
-        let (key, range_end) = (PREFIX.into(), prefix_end(PREFIX).into());
+        let key = PREFIX.into();
+        let range_end = prefix_end(PREFIX).into();
         let known = self.changes.lock().last_key_value().filter(|_| revision == 0).map_or(0, |((known, _), _)| *known);
         let response = etcd.range(pb::RangeRequest { key, range_end, revision, ..Default::default() })?;
         let revision = if revision == 0 { response.header.unwrap_or_default().revision } else { revision } as u64;
