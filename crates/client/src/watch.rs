@@ -30,6 +30,8 @@ pub(crate) struct Watch {
     /// The request that resumes after the last revision.
     request: pb::WatchRequest,
     state: State,
+    /// How often a node has accepted `request`, and then found the next changes compacted.
+    compactions: usize,
 }
 
 enum State {
@@ -48,7 +50,7 @@ impl State {
 impl Watch {
     pub(crate) fn new(client: Arc<Inner>, request: pb::WatchRequest) -> Watch {
         let state = State::opening(&client, &request);
-        Watch { client, request, state }
+        Watch { client, request, state, compactions: 0 }
     }
 }
 
@@ -65,10 +67,19 @@ impl Stream for Watch {
                 },
                 State::Open(watch) => match ready!(watch.poll_changes(cx)) {
                     Ok(Some(changes)) => {
-                        this.request.after = Some(changes.revision.0);
+                        if this.request.after.replace(changes.revision.0) != Some(changes.revision.0) {
+                            this.compactions = 0;
+                        }
                         break Ok(changes);
                     }
                     Ok(None) => {
+                        this.state = State::opening(&this.client, &this.request);
+                    }
+                    // Another node may still have the changes. Each may accept the watch first, such as before a large
+                    // delete, so the attempts need a limit of their own.
+                    Err(Error::Compacted { .. }) if this.compactions < this.client.node_count() => {
+                        this.compactions += 1;
+                        this.client.avoid(&watch.node);
                         this.state = State::opening(&this.client, &this.request);
                     }
                     Err(error) => {
@@ -132,8 +143,6 @@ impl OpenWatch {
 
     fn error(&self, status: &Status) -> Error {
         match Failure::from_status(status) {
-            // Another node may still have the changes. The next watch asks all of them.
-            Failure::Error(Error::Compacted { .. }) => Error::Unavailable(status.message().to_owned()),
             Failure::Error(error) => error,
             Failure::NotSent(why) | Failure::NoResponse(why) => {
                 Error::Unavailable(format!("the watch on {} was interrupted: {why}", self.node.address))

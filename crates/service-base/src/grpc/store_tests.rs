@@ -11,10 +11,13 @@ use coracle::{
     level::{
         Change, Changes, Condition, Error, Expiry, HandleOptions, Key, KeyRange, Level, MemoryKv, Outcome, Prefix,
         ReadAt, Revision, Step, StepResult, Transaction, Versioned,
-        store::{IdempotencyKey, Kv, ReadRequest, ReadResponse, ScanSpec, WatchSpec, WriteRequest, WriteResponse},
+        store::{
+            self, Answer, Call, ChangeStream, IdempotencyKey, Kv, ReadRequest, ReadResponse, ScanSpec, WatchSpec,
+            WriteRequest, WriteResponse,
+        },
     },
 };
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use tonic::transport::Endpoint;
 
 use super::{
@@ -253,4 +256,32 @@ async fn client_that_does_not_read_its_watches_leaves_room_for_requests() {
     };
     let versions = futures_util::future::join_all(watches.into_iter().map(read)).await;
     assert!(versions.iter().all(|versions| versions.iter().copied().eq(1..=WRITES as u64)), "{versions:?}");
+}
+
+/// A store that accepts every watch, and only then finds its changes compacted.
+struct CompactedLater(MemoryKv);
+
+impl store::Backend for CompactedLater {
+    async fn call(&self, call: Call) -> Result<Answer, Error> {
+        Kv::call(&self.0, call).await
+    }
+
+    fn watch(&self, spec: WatchSpec) -> ChangeStream {
+        let after = spec.after.unwrap_or_default();
+        let accepted = Changes { revision: after, changes: Vec::new() };
+        let compacted = async move {
+            tokio::task::yield_now().await;
+            Err(Error::Compacted { after, oldest: Revision(after.0 + 1) })
+        };
+        Box::pin(stream::iter([Ok(accepted)]).chain(stream::once(compacted)))
+    }
+}
+
+#[tokio::test]
+async fn watch_ends_if_every_node_accepts_it_and_then_reports_a_compaction() {
+    let first = start_with(Arc::new(CompactedLater(MemoryKv::new())), ApiLimits::default()).await;
+    let second = start_with(Arc::new(CompactedLater(MemoryKv::new())), ApiLimits::default()).await;
+    let db = Level::new(Arc::new(connect(&[&first, &second]).await));
+    let mut watch = db.watch_after(KeyRange::all(), Revision(0)).await.unwrap();
+    assert_eq!(next(&mut watch).await, Err(Error::Compacted { after: Revision(0), oldest: Revision(1) }));
 }
