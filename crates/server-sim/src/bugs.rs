@@ -30,6 +30,8 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
     let loses_writes = has_files && has(Fault::PowerCut) && has(Fault::PowerCutAll);
     let reopens_values = has_files && shape.has_small_limits && shape.ends_with_restarts && runs(Name::Values);
     let has_remote_leader = shape.without_redis.is_some() && shape.prefers_leader_without_redis;
+    let restarts_all = has(Fault::KillAll) || has(Fault::PowerCutAll);
+    let loses_responses = has(Fault::ResetConnections) && shape.link_delay_max > millis(2);
     match bug {
         redis::ROWS_RETIRED_ON_ANSWER => has_remote_leader && runs(Name::Counters),
         redis::STAGED_ROWS_HIDDEN => has_remote_leader && shape.has_small_limits && runs(Name::History),
@@ -44,8 +46,9 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         etcd::WATCH_OMITS_START | etcd::WATCH_SKIPS_REVISION | etcd::STALE_RANGE => {
             shape.has_etcd && runs(Name::Watches)
         }
-        redis::BROKEN_FEED_KEPT => shape.outage_max > millis(6000) && runs(Name::Messages),
-        etcd::DELETE_NOT_DEDUPLICATED => shape.has_etcd && (runs(Name::Ranges) || runs(Name::History)),
+        // A restart disconnects the subscribers before their silence is noticed.
+        redis::BROKEN_FEED_KEPT => has(Fault::Lag) && !restarts_all && runs(Name::Messages),
+        etcd::DELETE_NOT_DEDUPLICATED => loses_responses && runs(Name::Ranges),
         etcd::WATCH_SKIPS_SNAPSHOT => shape.has_etcd && shape.log_entries_max <= 50 && runs(Name::Watches),
         redb::VALUE_LOG_NOT_SYNCED | redb::JOURNAL_LOSES_DELETIONS => reopens_values,
         log::LOG_NOT_SYNCED | log::SEGMENT_NAME_NOT_SYNCED => loses_writes,

@@ -8,6 +8,7 @@ use std::{
 };
 
 use coracle_storage::internal::simulator::{self, Bug, Gap, Mark, Probe, Recheck, Simulator};
+use coracle_storage_redb::internal::probes as redb;
 use fastrand::Rng;
 use parking_lot::Mutex;
 use tokio::{
@@ -24,6 +25,10 @@ use crate::{
 
 /// Precedes a probe's name in the trace, where a seed reaches it for the first time.
 pub(crate) const REACHED: &str = " PROBE ";
+
+/// Gaps in which only a merge can interfere. They block no request, so they are always held, for up to `MERGE_WAIT`.
+const MERGE_GAPS: [Gap; 2] = [redb::VALUES_READ_FOR_MOVE, redb::REWRITE_STEP];
+const MERGE_WAIT: Duration = Duration::from_secs(3);
 
 /// Returns the probes of all crates.
 pub(crate) fn all() -> impl Iterator<Item = Probe> {
@@ -70,8 +75,10 @@ struct Holds {
 
 impl Probes {
     pub(crate) fn install(shape: &Shape, injected: Option<Probe>, mut rng: Rng) -> &'static Probes {
-        let gaps = all().filter_map(|probe| if let Probe::Gap(Gap(name)) = probe { Some(name) } else { None });
-        let next = gaps.filter(|_| rng.u8(..100) < shape.held_gaps_percent).map(|gap| (gap, Duration::ZERO)).collect();
+        let percent = shape.held_gaps_percent;
+        let is_held = |gap: &Gap| rng.u8(..100) < percent || percent > 0 && MERGE_GAPS.contains(gap);
+        let gaps = all().filter_map(|probe| if let Probe::Gap(gap) = probe { Some(gap) } else { None });
+        let next = gaps.filter(is_held).map(|Gap(name)| (name, Duration::ZERO)).collect();
         let holds = Mutex::new(Holds { rng, next });
         let probes = Probes { injected, shape: shape.clone(), pace: OnceLock::new(), holds, reached: Mutex::default() };
         let probes = Box::leak(Box::new(probes));
@@ -85,12 +92,16 @@ impl Probes {
     }
 
     /// Returns the time for which to hold a thread that has reached `gap`. A pause after each hold keeps a gap on a hot
-    /// path from taking the whole seed, while a rare gap is held almost every time.
-    fn draw_hold(&self, Gap(gap): Gap) -> Option<Duration> {
+    /// path from taking the whole seed, while a rare gap is held almost every time. The fewer gaps a seed widens, the
+    /// more often it holds each.
+    fn draw_hold(&self, gap: Gap) -> Option<Duration> {
         let Holds { rng, next } = &mut *self.holds.lock();
-        let next = next.get_mut(gap).filter(|next| **next <= os::now())?;
+        let next = next.get_mut(gap.0).filter(|next| **next <= os::now())?;
+        if MERGE_GAPS.contains(&gap) {
+            return Some(MERGE_WAIT.mul_f64(rng.f64()));
+        }
         let hold = millis(5) + self.shape.link_delay_max * 4 + up_to(rng, self.shape.hold_max);
-        *next = os::now() + hold + up_to(rng, self.shape.duration);
+        *next = os::now() + hold + up_to(rng, self.shape.duration * self.shape.held_gaps_percent.into() / 50);
         Some(hold)
     }
 

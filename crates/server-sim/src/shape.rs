@@ -139,7 +139,7 @@ impl Shape {
             // Heartbeats and idle workers cause most thread switches, so the cheap choices are the usual ones.
             heartbeat_interval: millis(pick(rng, &[100, 200, 200, 200])),
             worker_threads: pick(rng, &[1, 1, 1, 2]),
-            held_gaps_percent: pick(rng, &[0, 20, 50, 100]),
+            held_gaps_percent: pick(rng, &[0, 10, 10, 30, 30, 100]),
             hold_max: millis(pick(rng, &[50, 500, 500, 3000])),
             client_timeout: Duration::from_secs(pick(rng, &[5, 45])),
             has_users: rng.u8(..4) > 0,

@@ -90,7 +90,7 @@ pub(crate) enum Name {
 pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     use Name::*;
     let main = pick(rng, &[History, History, Values, Watches, Commands]);
-    let percent = pick(rng, &[10, 25, 25, 70]);
+    let percent = pick(rng, &[10, 10, 25, 25, 50]);
     let is_chosen = |name: &Name| match name {
         Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.
