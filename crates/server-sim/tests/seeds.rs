@@ -20,11 +20,11 @@ fn seed_passes_and_has_the_same_trace_in_every_process() {
         return skip("linux", "the simulator replaces functions in 64-bit glibc");
     }
     if !is_full_run() {
-        assert!(simulate(&["--seed", "33"]).lines().count() > 500);
+        assert!(simulate(&["--seed", "452"]).lines().count() > 500);
         return;
     }
     // Both are quick, and together use every API and embedded groups.
-    let traces = ["33", "80"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));
+    let traces = ["452", "125"].map(|seed| [(); 2].map(|()| simulate(&["--seed", seed])));
     if traces[0][0].contains("cannot disable address randomization") {
         return skip("fixed-addresses", "the system refuses them");
     }
