@@ -181,7 +181,7 @@ fn first_failure(bug: Probe, seeds: impl Iterator<Item = Seed>, job: usize) -> R
 }
 
 fn find_bugs(options: &Options) -> Result<bool> {
-    let is_chosen = |probe: &Probe| options.bug.map_or(matches!(probe, Probe::Bug(_)), |chosen| chosen == *probe);
+    let is_chosen = |probe: &Probe| options.bug.map_or(bugs::is_deliberate(*probe), |chosen| chosen == *probe);
     let checked = Mutex::new(BTreeSet::new());
     let are_all_found = AtomicBool::new(true);
     in_parallel(options, probes::all().filter(is_chosen), |bug, job| {

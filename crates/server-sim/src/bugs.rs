@@ -15,6 +15,11 @@ use crate::{
     workloads::Name,
 };
 
+/// Returns whether `--bugs` checks a probe. One recheck counts as a bug, because its race needs a merge during a hold.
+pub(crate) fn is_deliberate(probe: Probe) -> bool {
+    matches!(probe, Probe::Bug(_) | Probe::Recheck(redb::MOVED_ROW_CHANGED))
+}
+
 /// Returns the profile in which a bug can show, if the usual one is not enough.
 pub(crate) fn needed_profile(bug: Probe) -> Option<Profile> {
     let wastes_time = matches!(bug, Probe::Bug(replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT));
@@ -23,8 +28,13 @@ pub(crate) fn needed_profile(bug: Probe) -> Option<Profile> {
 
 /// Returns whether a seed has the ports, limits, faults and clients without which a bug is rarely noticed.
 pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
-    let Probe::Bug(bug) = bug else { return shape.held_gaps_percent > 0 };
     let runs = |name| shape.workloads.contains(&name);
+    let has_holds = shape.held_gaps_percent > 0;
+    let bug = match bug {
+        Probe::Bug(bug) => bug,
+        Probe::Recheck(redb::MOVED_ROW_CHANGED) => return has_holds && shape.has_small_limits && runs(Name::Values),
+        _ => return has_holds,
+    };
     let has = |fault| shape.faults.contains(&fault);
     let has_files = shape.other_stores.is_empty();
     let loses_writes = has_files && has(Fault::PowerCut) && has(Fault::PowerCutAll);

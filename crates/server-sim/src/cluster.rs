@@ -16,7 +16,6 @@ use crate::{
     trace::{count, note},
 };
 
-/// The smallest size at which the default disk reserve leaves room for the workloads.
 const PEER_PORT: u16 = 9490;
 /// Time that a node may take to shut down. Its Redis port drains for up to 20 s, on a clock that may be slow.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);

@@ -26,7 +26,7 @@ use crate::{
 /// Precedes a probe's name in the trace, where a seed reaches it for the first time.
 pub(crate) const REACHED: &str = " PROBE ";
 
-/// Gaps in which only a merge can interfere. They block no request, so they are always held, for up to `MERGE_WAIT`.
+/// Gaps in which only a merge can interfere. They block no request, so every seed with holds widens them.
 const MERGE_GAPS: [Gap; 2] = [redb::VALUES_READ_FOR_MOVE, redb::REWRITE_STEP];
 const MERGE_WAIT: Duration = Duration::from_secs(3);
 

@@ -39,7 +39,8 @@ const REQUEST_BYTES_MAX: u64 = 5 << 10;
 
 pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Probe>, folder: PathBuf) -> Result<ExitCode> {
     let mut rng = Rng::with_seed(seed);
-    let (shape, (dials, dialed)) = (Shape::new(&mut rng, profile), mpsc::unbounded_channel());
+    let shape = Shape::new(&mut rng, profile);
+    let (dials, dialed) = mpsc::unbounded_channel();
     let probes = Probes::install(&shape, bug, rng.fork());
     os::boot(rng.fork(), dials);
     trace::start();

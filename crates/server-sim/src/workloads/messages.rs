@@ -60,7 +60,7 @@ impl Workload for Messages {
             // A node stops its feed when the last subscriber leaves.
             let len_max = pick(&mut client.rng, if host.is_some() { &[3, usize::MAX, usize::MAX] } else { &[1, 3, 8] });
             client.move_to(host);
-            topic.listeners.listen(|| client.redis(|redis| topic.listen(redis, is_pattern, len_max)).ok());
+            topic.listeners.listen(client.pace.end, || client.redis(|redis| topic.listen(redis, is_pattern, len_max)));
             client.move_to(None);
         }
     }

@@ -166,9 +166,10 @@ impl Pace {
 struct Listeners(AtomicUsize);
 
 impl Listeners {
-    fn listen<T>(&self, listen: impl FnOnce() -> T) -> T {
+    /// Does nothing after `end`, when the last message may have been sent already.
+    fn listen<T>(&self, end: Duration, listen: impl FnOnce() -> T) -> Option<T> {
         self.0.fetch_add(1, Ordering::Relaxed);
-        let result = listen();
+        let result = (os::now() < end).then(listen);
         self.0.fetch_sub(1, Ordering::Relaxed);
         result
     }

@@ -142,11 +142,8 @@ impl Watches {
             client.move_to(host);
             let is_etcd = client.shape().has_etcd && client.rng.u8(..3) > 0;
             let time = Some(up_to(&mut client.rng, millis(16_000))).filter(|time| os::now() + *time < client.pace.end);
-            if self.listeners.listen(|| follow(client, &mut current, is_etcd, time)) == Ok(End::Compacted) {
-                self.streams.lock().push(current)
-            } else {
-                stream = Some(current)
-            }
+            let end = self.listeners.listen(client.pace.end, || follow(client, &mut current, is_etcd, time));
+            if end == Some(Ok(End::Compacted)) { self.streams.lock().push(current) } else { stream = Some(current) }
         }
         self.streams.lock().extend(stream);
     }
