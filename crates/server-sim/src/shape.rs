@@ -261,6 +261,14 @@ impl Shape {
         self.workloads.iter().any(|name| IN_APPLICATION.contains(name))
     }
 
+    pub(crate) fn has_ledgers(&self) -> bool {
+        self.workloads.contains(&Name::Ledgers)
+    }
+
+    pub(crate) fn has_journal(&self) -> bool {
+        self.workloads.contains(&Name::Journal)
+    }
+
     pub(crate) fn has_scarce_disks(&self) -> bool {
         matches!(self.profile, Profile::FullDisks | Profile::TinyDisks)
     }

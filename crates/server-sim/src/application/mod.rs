@@ -32,7 +32,6 @@ use crate::{
     node::{Arguments, StartMode},
     os::Host,
     shape::{Shape, millis},
-    workloads::Name,
 };
 
 /// A group whose members never change.
@@ -98,8 +97,8 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let builder = Groups::builder().address(peer_address(*host)).storage(storage).balance_leaders(true);
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
     let (failures, mut failed) = mpsc::unbounded_channel();
-    let ledgers = GROUPS.into_iter().filter(|_| shape.workloads.contains(&Name::Ledgers));
-    let journal = shape.workloads.contains(&Name::Journal).then_some(journal::GROUP);
+    let ledgers = GROUPS.into_iter().filter(|_| shape.has_ledgers());
+    let journal = shape.has_journal().then_some(journal::GROUP);
     let application = Arc::new(Application {
         groups,
         host: *host,

@@ -17,8 +17,8 @@ use crate::{
 const CHANNEL: &str = "news";
 const LAST: &str = "last";
 
-/// The first clients publish, each to its own topic. Each of the others but the last subscribes at its own node, so that
-/// one is there when a node installs a snapshot. The last one joins them for a few messages at a time.
+/// The first clients publish, each to its own topic. Each of the others but the last subscribes at its own node, so
+/// that one is there when a node installs a snapshot. The last one joins them for a few messages at a time.
 pub(super) struct Messages {
     nodes: usize,
     topics: [Topic; 2],
