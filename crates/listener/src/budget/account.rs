@@ -225,7 +225,7 @@ impl Account {
     /// Takes bytes that are already allocated. If the budget is overdrawn, the heaviest owner is disconnected.
     pub(super) fn take(&self, purpose: Purpose, bytes: usize) {
         let total = self.add(&mut self.0.holding.lock(), purpose, bytes);
-        if let Some(excess @ 1..) = total.checked_sub(self.budget().rule(purpose, true).ceiling) {
+        if let Some(excess @ 1..) = total.checked_sub(self.budget().overdraft_threshold(purpose)) {
             self.evict(purpose.pool(), excess, Victims::Any);
         }
     }

@@ -246,6 +246,13 @@ impl Budget {
         self.rule(purpose, false).ceiling.max(POSSIBLE_BYTES)
     }
 
+    /// Returns the pool size above which connections are closed. A small budget grants a single request more than its
+    /// ceiling, and must then let that request finish.
+    fn overdraft_threshold(&self, purpose: Purpose) -> usize {
+        let ceiling = self.rule(purpose, true).ceiling;
+        if purpose.pool() == Pool::Messages { ceiling.max(ceiling / 4 + POSSIBLE_BYTES) } else { ceiling }
+    }
+
     /// Returns all open connections. The caller must drop them outside the registry's lock, which their drop takes.
     fn connections(&self) -> Vec<Account> {
         self.0.registry.lock().connections.values().filter_map(Weak::upgrade).map(Account).collect()

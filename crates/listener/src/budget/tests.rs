@@ -124,6 +124,20 @@ async fn c34_overdraft_disconnects_the_heaviest_owner_rather_than_the_last() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn c34_small_budget_lets_the_reply_that_it_has_granted_finish() {
+    for (budget_mib, reply_mib) in [(4, 4), (32, 24)] {
+        let budget = Budget::new(budget_mib * MIB);
+        let client = connect(&budget, Some(1), false);
+        let _reply = client.account.reserve(Purpose::Read, reply_mib * MIB).await.unwrap();
+        let mut request = client.account.reservation(Purpose::Write);
+        request.resize(100);
+        assert!(!client.is_cut_off(), "{budget:?}");
+        request.resize(25 * MIB);
+        assert!(client.is_cut_off(), "{budget:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn work_of_unknown_size_starts_again_with_enough_memory_or_fails() {
     let budget = Budget::new(256 * MIB);
     let account = budget.account("test", None);
