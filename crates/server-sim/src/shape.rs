@@ -153,8 +153,7 @@ impl Shape {
             has_small_limits,
             quota_bytes: (rng.u8(..5) == 0 && profile != Profile::TinyDisks).then_some(250 << 10),
             log_entries_max: pick(rng, &[50, 300, 10_000]),
-            // On a slow link, one scan's pages in flight can exceed the smallest client budget.
-            memory_bytes: pick(rng, &[if has_slow_links { 1 << 20 } else { 256 << 10 }, 1 << 20, 32 << 20]),
+            memory_bytes: pick(rng, &[256 << 10, 1 << 20, 32 << 20]),
             clock_percents: pick(rng, &[(100, 100), (100, 100), (100, 100), (95, 105), (50, 200)]),
             link_delay_max: millis(pick(rng, if has_slow_links { &[60, 150, 300] } else { &[0, 2, 10] })),
             link_bits_per_second_min: if has_slow_links { 5_000_000 } else { 1_000_000_000 },
@@ -185,8 +184,7 @@ impl Shape {
 
     /// Leaves most seeds with `file:` storage only, which is the default and has the most code.
     fn choose_stores(&self, rng: &mut Rng) -> BTreeMap<Host, Store> {
-        // A leader without a disk outruns its followers, and is then throttled.
-        if self.has_scarce_disks() || self.is_steady || rng.u8(..3) > 0 {
+        if self.has_scarce_disks() || rng.u8(..3) > 0 {
             return BTreeMap::new();
         }
         let mut stores: BTreeMap<_, _> =
@@ -210,6 +208,8 @@ impl Shape {
             is_steady,
             held_gaps_percent: 0,
             heartbeat_interval: millis(100),
+            // A leader whose write takes over 2 s steps down (C18).
+            sync_time_max: self.sync_time_max.min(millis(500)),
             ends_with_restarts,
             prefers_leader_without_redis,
             quota_bytes,

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use anyhow::ensure;
-use coracle::level::{KeyRange, Level, ReadAt};
+use coracle::level::{KeyRange, Level, ReadAt, history::HistoryCommand};
 use tokio::time::timeout;
 
 use super::{Client, Workload, padded};
@@ -88,6 +88,14 @@ fn outgrow_one_disk(client: &mut Client) {
     }
     eventually("a majority accepts deletions", || {
         Ok(clients.block_on(other().clear(KeyRange::prefix(PREFIX)).into_future())?)
+    });
+    // Snapshots contain the history, which the leader shrinks only if a majority is short of space.
+    eventually("the deleted values leave the history", || {
+        let revision = clients.block_on(other().put(PREFIX, "deleted"))?;
+        if clients.block_on(other().history())?.is_some() {
+            clients.block_on(other().change_history(HistoryCommand::Compact(revision)))?;
+        }
+        Ok(())
     });
     eventually("the node with the small disk catches up", || {
         clients.block_on(other().put(PREFIX, "last"))?;
