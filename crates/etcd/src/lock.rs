@@ -32,27 +32,36 @@ fn outermost(name: &[u8], descending: bool) -> RangeQuery {
     RangeQuery { limit: 1, sort_by: SortBy::Created, descending, ..RangeQuery::new(contenders(name)) }
 }
 
+/// Returns the conditions that hold while a contender has its key.
+fn is_current(key: &Bytes, created: Revision) -> Vec<Condition> {
+    let created = Operand::Created(created);
+    vec![Condition::Exists(key.clone()), Condition::Compare(KeyRange::key(key), Relation::Equal, created)]
+}
+
 /// Runs a step if a contender still has its key. Returns whether the step ran.
 async fn if_current(store: &Store, contender: &pb::LeaderKey, step: Step) -> Result<bool> {
-    let created = Operand::Created(Revision(contender.rev.cast_unsigned()));
-    let key = &contender.key;
-    let conditions =
-        vec![Condition::Exists(key.clone()), Condition::Compare(KeyRange::key(key), Relation::Equal, created)];
+    let conditions = is_current(&contender.key, Revision(contender.rev.cast_unsigned()));
     let transaction = Transaction { conditions, then: vec![step], otherwise: Vec::new() };
     Ok(store.write::<Outcome>(WriteRequest::Transaction(transaction)).await?.held)
 }
 
-/// Withdraws a contender whose client gives up before it wins, unless the client has rejoined since the given revision.
-struct Withdrawal(Option<(Store, Bytes, Revision)>);
+/// Withdraws a contender whose client gives up before it wins.
+struct Withdrawal(Option<(Store, Transaction)>);
+
+impl Withdrawal {
+    /// Prepares to delete `key` if the conditions hold, and if the client has not rejoined since `joined`.
+    fn arm(&mut self, store: &Store, key: &Bytes, joined: Revision, mut conditions: Vec<Condition>) {
+        conditions.push(Condition::RevisionIs(key.clone(), joined));
+        let then = vec![Step::Delete(key.clone())];
+        self.0 = Some((store.clone(), Transaction { conditions, then, otherwise: Vec::new() }));
+    }
+}
 
 impl Drop for Withdrawal {
     fn drop(&mut self) {
-        if let (Some((store, key, joined)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
-            let conditions = vec![Condition::RevisionIs(key.clone(), joined)];
-            let then = vec![Step::Delete(key)];
-            let withdraw = WriteRequest::Transaction(Transaction { conditions, then, otherwise: Vec::new() });
+        if let (Some((store, withdraw)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
             probes::CONTENDER_WITHDRAWN.reach();
-            runtime.spawn(async move { store.write::<Outcome>(withdraw).await });
+            runtime.spawn(async move { store.write::<Outcome>(WriteRequest::Transaction(withdraw)).await });
         }
     }
 }
@@ -77,8 +86,12 @@ async fn acquire(
         let (store, key) = contender;
         let mut outcome: Outcome = store.write(WriteRequest::Transaction(join)).await?;
         let Some(StepResult::Value(Some(own))) = outcome.results.pop() else { return Err(unexpected()) };
+        let mut withdrawal = Withdrawal(None);
         // A client whose key already existed may hold the lock.
-        Ok((Withdrawal((own.created == own.modified).then_some((store, key, own.modified))), own))
+        if own.created == own.modified {
+            withdrawal.arm(&store, &key, own.modified, Vec::new());
+        }
+        Ok((withdrawal, own))
     });
     let (mut withdrawal, own) = joining.await.map_err(|_| status(Error::Closed))??;
     let created = (Revision(0), Revision(own.created.0 - 1));
@@ -92,7 +105,10 @@ async fn acquire(
             return Err(Status::unknown("mutex: session is expired"));
         }
         let Some(older) = older.first() else { break };
-        withdrawal.0 = Some((store.clone(), key.clone(), own.modified));
+        if own.created != own.modified {
+            // The client's earlier call may still be waiting too, and may win as soon as the older contender is gone.
+            withdrawal.arm(store, &key, own.modified, is_current(&older.key, older.value.created));
+        }
         let changes = [&older.key, &key].map(|key| watch(store, KeyRange::key(key), latest));
         next_change(&mut stream::select_all(changes)).await?;
     }

@@ -11,5 +11,6 @@ mod isolation;
 mod locks;
 mod maintenance;
 mod origin;
+mod races;
 mod users;
 mod watch;
