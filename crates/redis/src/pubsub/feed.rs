@@ -13,7 +13,7 @@ use coracle_kv::{
 use futures_util::StreamExt;
 use parking_lot::MutexGuard;
 use tokio::{
-    task::AbortHandle,
+    task::{self, AbortHandle},
     time::{sleep, timeout},
 };
 
@@ -195,6 +195,10 @@ impl Hub {
             probes::FEED_BROKEN.reach();
             let Some(hub) = hub.upgrade().filter(|_| !probes::BROKEN_FEED_KEPT.is_on()) else { return };
             let (mut state, closes_catch_alls) = hub.lock_feed(source);
+            // An abort does not interrupt a running task, so the feed may have been stopped and restarted by now.
+            if state.feed(source).task.as_ref().is_none_or(|current| current.id() != task::id()) {
+                return;
+            }
             state.feed(source).stop();
             if closes_catch_alls {
                 state.catch_alls.values().for_each(Sender::close);
@@ -269,5 +273,85 @@ async fn send_events(hub: &Hub, changes: &[Change], selected: &mut Classes) {
                 hub.send(&message, &Origin::Key(stored.clone())).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use coracle_kv::store::{self, Answer, Call, Kv};
+    use coracle_level::MemoryKv;
+    use futures_util::{FutureExt, stream};
+    use parking_lot::Mutex;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::{
+        access::Access,
+        pubsub::{Mailbox, Topic},
+        resp::Reply,
+    };
+
+    /// A store that passes each watch through a function.
+    struct Watched<F>(Arc<dyn Kv>, F);
+
+    impl<F: Fn(ChangeStream) -> ChangeStream + Send + Sync> store::Backend for Watched<F> {
+        async fn call(&self, call: Call) -> Result<Answer, Error> {
+            self.0.call(call).await
+        }
+
+        fn watch(&self, spec: WatchSpec) -> ChangeStream {
+            self.1(self.0.watch(spec))
+        }
+    }
+
+    fn hub(wrap: impl Fn(ChangeStream) -> ChangeStream + Send + Sync + 'static) -> Arc<Hub> {
+        Arc::new(Hub::new(Level::new(Arc::new(Watched(Arc::new(MemoryKv::new()), wrap))), Arc::default()))
+    }
+
+    async fn subscribe(hub: &Arc<Hub>, connection: u64) -> Mailbox {
+        let mut mailbox = Mailbox::new(hub.clone(), connection);
+        mailbox.subscribe(&Access::default(), Topic::Channel("news".into())).await.unwrap();
+        mailbox
+    }
+
+    /// Publishes a message, and expects it as the subscriber's next one.
+    async fn expect_delivery(hub: &Hub, mailbox: &mut Mailbox, payload: &'static str) {
+        let (key, value, _) = hub.row(&Message { channel: "news".into(), payload: payload.into(), is_sharded: false });
+        hub.db.put(key, value).await.unwrap();
+        let message = poll_fn(|cx| mailbox.poll(&Access::default(), cx)).await.unwrap();
+        assert_eq!(message, Reply::Push(["message", "news", payload].map(|word| Reply::Bulk(word.into())).into()));
+    }
+
+    #[tokio::test]
+    async fn subscribers_that_start_a_feed_together_get_each_message_once() {
+        let hub = hub(|watch| task::yield_now().map(|()| watch).flatten_stream().boxed());
+        let (mut mailbox, _other) = tokio::join!(subscribe(&hub, 1), subscribe(&hub, 2));
+        expect_delivery(&hub, &mut mailbox, "one").await;
+        expect_delivery(&hub, &mut mailbox, "two").await;
+    }
+
+    #[tokio::test]
+    async fn broken_feed_does_not_disconnect_the_subscribers_of_its_successor() {
+        let (break_watch, broken) = oneshot::channel::<Box<dyn FnOnce() + Send>>();
+        let broken = Mutex::new(Some(broken));
+        let hub = hub(move |watch| {
+            let Some(broken) = broken.lock().take() else { return watch };
+            let end = broken
+                .map(|meanwhile| meanwhile.unwrap()())
+                .map(|()| Err(Error::Compacted { after: Revision(1), oldest: Revision(2) }));
+            watch.take(1).chain(stream::once(end)).boxed()
+        });
+        let first = subscribe(&hub, 1).await;
+        let (subscribed, second) = oneshot::channel();
+        let shared = hub.clone();
+        // This runs in the first feed's task, as another thread could while that task finishes.
+        let resubscribe = move || {
+            drop(first);
+            assert!(subscribed.send(subscribe(&shared, 2).now_or_never().unwrap()).is_ok());
+        };
+        assert!(break_watch.send(Box::new(resubscribe)).is_ok());
+        expect_delivery(&hub, &mut second.await.unwrap(), "one").await;
     }
 }
