@@ -23,7 +23,7 @@ coracle_kv::internal::simulator::declare_probes! {
     /// A watched key changes after its transaction has run, so that the entry fails.
     WATCH_ABORTS_ENTRY: Mark;
     /// A resent procedure had already committed, so its successors have seen writes that never happened.
-    EARLIER_ATTEMPT_APPLIED: Recheck;
+    EARLIER_ATTEMPT_APPLIED: Mark;
     /// The executor waits for its entries because it holds too many uncommitted writes.
     SPECULATION_FULL: Mark;
     /// A follower resends a procedure after a leader change or a timeout.

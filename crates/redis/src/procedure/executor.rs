@@ -455,11 +455,13 @@ impl Executor {
         let Some(Proposal { mut job, attempt }) = self.proposals.remove(&number) else { return };
         match answer {
             Ok(WriteResponse::Completed(revision, kept)) => {
-                if probes::EARLIER_ATTEMPT_APPLIED.finds(!kept.starts_with(&attempt.to_le_bytes())) {
-                    // An earlier attempt was applied, so the successors have seen writes that never happened.
-                    self.is_draining = true;
-                } else {
+                if kept.starts_with(&attempt.to_le_bytes()) {
                     self.speculation.commit(number, revision);
+                } else {
+                    // An earlier attempt was applied, so the speculation has writes that never happened. Every entry
+                    // that depends on them would fail its conditions.
+                    probes::EARLIER_ATTEMPT_APPLIED.reach();
+                    self.is_draining = true;
                 }
                 self.completed.insert(job.key());
             }

@@ -4,7 +4,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -12,7 +12,7 @@ use std::{
 use coracle_level::{
     Error, KeyRange, Level, ReadAt, Result, Revision, Snapshot,
     auth::UserId,
-    procedure::{KeyCount, Leadership, LocalReplica, Notice, StateReader, StoredKey},
+    procedure::{ELEMENTS, KeyCount, Leadership, LocalReplica, Notice, StateReader, StoredKey},
     store::{self, Answer, Call, ChangeStream, Kv, Pipeline, ScanPage, WatchSpec, WriteRequest},
 };
 use tokio::{
@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    common::{DEADLINE, start},
+    common::{Client, DEADLINE, start},
     slow_store::SlowStore,
 };
 
@@ -37,15 +37,22 @@ pub(crate) struct Follower {
     state: Arc<State>,
 }
 
+/// A revision and its log time.
+type Position = (Snapshot, Duration);
+
 struct State {
     newest: Arc<dyn StateReader>,
-    /// The revision and the time that the replica shows until the next linearizable read.
-    lag: Mutex<Option<(Snapshot, Duration)>>,
+    /// The position that the replica shows until the next linearizable read.
+    lag: Mutex<Option<Position>>,
+    /// Whether the next read of an element's row finds the state empty, because a snapshot is replacing it.
+    is_install_due: AtomicBool,
+    installs: AtomicU64,
     on_read: Mutex<Option<ReadHook>>,
     /// Number of times that a procedure has begun or ended.
     runs: AtomicUsize,
     /// Holds back signals until it is closed. Without it, they are refused.
-    gate: Option<Arc<Semaphore>>,
+    gate: Mutex<Option<Arc<Semaphore>>>,
+    leadership: Mutex<Leadership>,
 }
 
 impl Follower {
@@ -62,17 +69,70 @@ impl Follower {
         Follower::start_with(leader, Some(gate)).await
     }
 
+    /// Starts the leader for term 1, and a follower that forwards its procedures there.
+    pub(crate) async fn start_pair() -> [(Follower, SocketAddr); 2] {
+        let store = SlowStore::new(UNLIMITED);
+        Level::new(Arc::new(store.clone())).put("unrelated", "").await.unwrap();
+        let gate = Arc::new(Semaphore::new(UNLIMITED));
+        let leader = Follower::start_with(store.clone(), Some(gate.clone())).await;
+        leader.0.set_leadership(Leadership { term: 1, is_leader: true });
+        let follower = Follower::start_with(store, Some(gate)).await;
+        let mut client = Client::connect(follower.1).await;
+        let discovered = async {
+            while leader.0.state.runs.load(Ordering::Relaxed) == 0 {
+                client.ask("LPOP nothing").await;
+            }
+        };
+        timeout(DEADLINE, discovered).await.expect("the follower does not forward");
+        [leader, follower]
+    }
+
     async fn start_with(leader: SlowStore, gate: Option<Arc<Semaphore>>) -> (Follower, SocketAddr) {
         let newest = Kv::replica(&leader).unwrap().state();
-        let state = Arc::new(State { newest, lag: Mutex::default(), on_read: Mutex::default(), runs: 0.into(), gate });
+        let state = Arc::new(State {
+            newest,
+            lag: Mutex::default(),
+            is_install_due: false.into(),
+            installs: 0.into(),
+            on_read: Mutex::default(),
+            runs: 0.into(),
+            gate: Mutex::new(gate),
+            leadership: Mutex::new(Leadership { term: 1, is_leader: false }),
+        });
         let follower = Follower { leader, state };
         (follower.clone(), start(Arc::new(follower)).await)
     }
 
+    pub(crate) fn set_leadership(&self, leadership: Leadership) {
+        *self.state.leadership.lock().unwrap() = leadership;
+    }
+
+    pub(crate) fn refuse_signals(&self) {
+        *self.state.gate.lock().unwrap() = None;
+    }
+
     /// Stops applying entries, although the leader keeps answering.
     pub(crate) async fn fall_behind(&self) {
+        self.go_back(self.position().await);
+    }
+
+    pub(crate) async fn position(&self) -> Position {
         let snapshot = Level::new(Arc::new(self.leader.clone())).snapshot().await.unwrap();
-        *self.state.lag.lock().unwrap() = Some((snapshot, self.state.newest.log_time()));
+        (snapshot, self.state.newest.log_time())
+    }
+
+    /// Shows an earlier state, as a replica does while it rebuilds.
+    pub(crate) fn go_back(&self, position: Position) {
+        *self.state.lag.lock().unwrap() = Some(position);
+    }
+
+    /// Installs a snapshot during the next read of an element's row.
+    pub(crate) fn install_during_row_read(&self) {
+        self.state.is_install_due.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn installs(&self) -> u64 {
+        self.state.installs.load(Ordering::Relaxed)
     }
 
     /// Holds back the leader's writes, and counts them from zero.
@@ -113,8 +173,9 @@ async fn until(holds: impl Fn() -> bool) {
 
 impl store::Backend for Follower {
     async fn call(&self, call: Call) -> Result<Answer> {
+        let gate = self.state.gate.lock().unwrap().clone();
         match &call {
-            Call::Update { update: WriteRequest::Signal(_), .. } => match &self.state.gate {
+            Call::Update { update: WriteRequest::Signal(_), .. } => match gate {
                 Some(gate) => drop(gate.acquire().await),
                 None => return Err(Error::Unavailable("the leader has no executor".to_owned())),
             },
@@ -150,7 +211,7 @@ impl LocalReplica for Follower {
     }
 
     fn leadership(&self) -> Leadership {
-        Leadership { term: 1, is_leader: false }
+        *self.state.leadership.lock().unwrap()
     }
 
     async fn wait_for_support(&self) {}
@@ -173,7 +234,7 @@ impl StateReader for State {
 
     fn epoch(&self) -> Option<u64> {
         self.runs.fetch_add(1, Ordering::Relaxed);
-        self.newest.epoch()
+        self.newest.epoch().map(|epoch| epoch + self.installs.load(Ordering::Relaxed))
     }
 
     fn generation(&self) -> u64 {
@@ -192,6 +253,10 @@ impl StateReader for State {
     fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<StoredKey>> {
         let hook = self.on_read.lock().unwrap().clone();
         hook.inspect(|hook| hook(key));
+        if key.starts_with(ELEMENTS) && self.is_install_due.swap(false, Ordering::Relaxed) {
+            self.installs.fetch_add(1, Ordering::Relaxed);
+            return Ok(None);
+        }
         self.newest.get(key, self.at(at))
     }
 

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use coracle_level::Level;
+use coracle_level::{Level, procedure::Leadership};
 use tokio::{runtime::Handle, sync::Semaphore, time};
 
 use crate::{
@@ -54,6 +54,85 @@ async fn c33_write_is_kept_if_the_leader_answers_before_the_replica_applies() {
         follower.release_writes();
         assert_eq!([answered, other.reply().await, one.reply().await], replies, "{first}");
     }
+}
+
+#[tokio::test]
+async fn c33_write_is_kept_if_the_replica_goes_back_behind_it() {
+    let (follower, address) = Follower::start().await;
+    let [mut one, mut other, mut third] = clients(address).await;
+    assert_eq!(one.ask("HSET c a 1 b 1").await, ":2");
+    let earlier = follower.position().await;
+    follower.hold_writes();
+    one.send("HINCRBY c a 1\r\n").await;
+    follower.wait_for_writes(1).await;
+    other.send("HINCRBY c b 1\r\n").await;
+    follower.wait_for_writes(2).await;
+    follower.leader.permits.add_permits(1);
+    assert_eq!(one.reply().await, ":2");
+    // The executor drops the first entry's rows before it runs this, and keeps the second entry's head.
+    third.send("LPOP nothing\r\n").await;
+    follower.wait_for_writes(3).await;
+    follower.go_back(earlier);
+    follower.wait_for_run(one.send("HINCRBY c a 1\r\n")).await;
+    follower.release_writes();
+    assert_eq!([other.reply().await, one.reply().await], [":2", ":3"]);
+}
+
+#[tokio::test]
+async fn c33_write_does_not_build_on_a_row_that_was_missing_during_an_installation() {
+    let (follower, address) = Follower::start().await;
+    let [mut client] = clients(address).await;
+    assert_eq!(client.ask("HSET c a 10").await, ":1");
+    // Otherwise, the executor might still hold the row itself.
+    assert_eq!(client.ask("EVAL \"return redis.call('DBSIZE')\" 0").await, ":1");
+    follower.install_during_row_read();
+    assert_eq!(client.ask("HINCRBY c a 1").await, ":11");
+    assert_eq!(follower.installs(), 1);
+}
+
+#[tokio::test]
+async fn c33_read_does_not_report_a_row_that_was_missing_during_an_installation() {
+    let (follower, address) = Follower::start().await;
+    let [mut client] = clients(address).await;
+    assert_eq!(client.ask("HSET c a 10").await, ":1");
+    follower.install_during_row_read();
+    let reply = client.ask("HGET c a").await;
+    assert!(reply.contains("installing a snapshot"), "{reply}");
+}
+
+/// Reads `a` and `b` in a transaction. Before each read, `value` may return a new value for both keys.
+async fn read_pair(value: impl Fn(&[u8]) -> Option<&'static str> + Send + Sync + 'static) -> String {
+    let (follower, address) = Follower::start().await;
+    let [mut client] = clients(address).await;
+    assert_eq!(client.ask("MSET a old b old").await, "+OK");
+    let db = Level::new(Arc::new(follower.leader.clone()));
+    follower.on_read(move |key| {
+        if let Some(value) = value(key) {
+            Handle::current().block_on(db.write(db.batch().put("a", value).put("b", value).clone())).unwrap();
+        }
+    });
+    for request in ["MULTI", "GETRANGE a 0 -1", "GETRANGE b 0 -1"] {
+        assert!(client.ask(request).await.starts_with('+'));
+    }
+    client.ask("EXEC").await
+}
+
+#[tokio::test]
+async fn c33_transaction_that_reads_does_not_see_half_of_a_write() {
+    let reads = AtomicUsize::new(0);
+    let reply = read_pair(move |key| (key == b"b" && reads.fetch_add(1, Ordering::Relaxed) == 0).then_some("new"));
+    assert_eq!(reply.await, r#"["new", "new"]"#);
+}
+
+#[tokio::test]
+async fn c33_transaction_that_reads_is_not_fooled_by_keys_that_change_back() {
+    // Each key has the same value whenever it is read, but the two values never exist together.
+    let reply = read_pair(|key| match key {
+        b"a" => Some("old"),
+        b"b" => Some("new"),
+        _ => None,
+    });
+    assert_eq!(reply.await, r#"["new", "new"]"#);
 }
 
 #[tokio::test]
@@ -221,19 +300,46 @@ async fn c27_deadlines_do_not_depend_on_the_replicas_estimate_of_the_time() {
     }
 }
 
+/// Starts a procedure that runs until the result is dropped.
+async fn stall_executor(node: &Follower, client: &mut Client) -> mpsc::Sender<()> {
+    let (finish, finished) = mpsc::channel();
+    let finished = Mutex::new(finished);
+    node.on_read(move |key| {
+        if key == b"slow" {
+            finished.lock().unwrap().recv().unwrap_err();
+        }
+    });
+    node.wait_for_run(client.send("LPOP slow\r\n")).await;
+    finish
+}
+
+#[tokio::test]
+async fn deposed_leader_pops_nothing_for_a_client_whose_departure_it_missed() {
+    let [(leader, leader_address), (follower, follower_address)] = Follower::start_pair().await;
+    let [mut slow] = clients(leader_address).await;
+    let [mut client, mut worker] = clients(follower_address).await;
+    assert_eq!(client.ask("RPUSH jobs job").await, ":1");
+    let finish = stall_executor(&leader, &mut slow).await;
+    follower.hold_writes();
+    worker.send("BLPOP jobs 0\r\n").await;
+    follower.wait_for_writes(1).await;
+    follower.release_writes();
+    // This follows the forwarded pop through the log.
+    assert_eq!(client.ask("SET later 1").await, "+OK");
+    leader.set_leadership(Leadership { term: 2, is_leader: false });
+    follower.refuse_signals();
+    drop(worker);
+    drop(finish);
+    assert_eq!(slow.reply().await, "nil");
+    assert_eq!(slow.ask("LPOP jobs").await, "\"job\"");
+}
+
 #[tokio::test]
 async fn pop_that_waits_behind_a_slow_procedure_is_dropped_with_its_client() {
     let (follower, address) = Follower::start().await;
     let [mut client, mut slow, mut worker] = clients(address).await;
     assert_eq!(client.ask("RPUSH jobs job").await, ":1");
-    let (finish, finished) = mpsc::channel::<()>();
-    let finished = Mutex::new(finished);
-    follower.on_read(move |key| {
-        if key == b"slow" {
-            finished.lock().unwrap().recv().unwrap_err();
-        }
-    });
-    follower.wait_for_run(slow.send("LPOP slow\r\n")).await;
+    let finish = stall_executor(&follower, &mut slow).await;
     worker.send("BLPOP jobs 0\r\n").await;
     let started = async { while !client.ask("CLIENT LIST").await.contains("cmd=blpop") {} };
     time::timeout(DEADLINE, started).await.unwrap();
