@@ -109,6 +109,19 @@ fn c08_received_snapshot_is_verified_and_can_be_installed_after_a_restart() {
 }
 
 #[test]
+fn c08_transfer_whose_rows_were_discarded_is_not_acknowledged() {
+    let folder = tempfile::tempdir().unwrap();
+    let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
+    let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();
+    let mut machine = open(&*store);
+    let mut writer = machine.receiver().unwrap().begin(&meta, 0).unwrap();
+    writer.write(&bytes).unwrap();
+    machine.set_aside("a test", Index(2)).unwrap();
+    assert!(writer.commit(&meta).is_err());
+    assert_eq!(machine.receiver().unwrap().received(), None);
+}
+
+#[test]
 fn c35_given_up_state_keeps_its_users_across_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();

@@ -67,6 +67,21 @@ async fn reads_show_one_revision_and_own_writes() {
 }
 
 #[tokio::test]
+async fn read_only_transaction_does_not_see_half_of_a_write() {
+    let kv = Faulty::new([]);
+    let db = &level(&kv, LONG);
+    // There is no commit whose conditions could notice the write.
+    let seen = db.transaction(|txn| async move {
+        let first = txn.get("a").await?;
+        if first.is_none() {
+            db.write(db.batch().put("a", "new").put("b", "new").clone()).await?;
+        }
+        Ok([first, txn.get("b").await?])
+    });
+    assert_eq!(seen.await, Ok([Some(copy("new")), Some(copy("new"))]));
+}
+
+#[tokio::test]
 async fn new_key_in_a_range_that_was_read_is_a_conflict() {
     let kv = Faulty::new([]);
     let db = level(&kv, LONG);

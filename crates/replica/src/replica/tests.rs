@@ -21,6 +21,7 @@ mod reads;
 mod rebuild;
 mod reserve;
 mod scrub;
+mod snapshot_races;
 mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,13 +1,14 @@
 //! Tests for authentication and role checks.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 
 use bytes::Bytes;
 use coracle::level::{
-    KeyRange, MemoryKv, Revision, Value, Versioned,
+    KeyRange, MemoryKv, Revision, Step, Value, Versioned,
     auth::{UserChange, UserCommand, UserRole},
     handle::Committed,
-    store::{IdempotencyKey, ScanPage, ScanSpec, SessionId, WatchSpec},
+    procedure::{CollectionHead, LocalReplica, claim_row, elements_prefix},
+    store::{Answer, Call, IdempotencyKey, KvPipeline, Pipeline, ScanPage, ScanSpec, SessionId, WatchSpec},
     wire::{Op, Txn},
 };
 use futures_util::{FutureExt, StreamExt};
@@ -139,6 +140,83 @@ async fn roles_limit_a_user_and_changes_take_effect_at_once() {
     access.users().unwrap().administer(UserCommand::Remove { name: "app".to_owned() }).await.unwrap();
     assert!(matches!(kept.next().await, Some(Err(Error::Unauthenticated(_)))));
     assert!(matches!(put(&app, "a/3").await, Err(Error::Unauthenticated(_))));
+}
+
+/// A store in which a write overtakes each call.
+#[derive(Clone)]
+struct Overtaken {
+    kv: Arc<dyn Kv>,
+    write: Vec<Step>,
+}
+
+impl coracle::level::store::Backend for Overtaken {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        self.kv.call(Call::write(self.write.clone(), None)).await.unwrap();
+        self.kv.call(call).await
+    }
+
+    fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
+        Some(Box::new(KvPipeline::new(Arc::new(self.clone()))))
+    }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        self.kv.replica()
+    }
+}
+
+/// Returns the store of the user `web`, who may read `prefix`, and whose calls are overtaken by `write`.
+async fn overtaken_reader(kv: Arc<dyn Kv>, prefix: &'static str, write: Vec<Step>) -> (AccessControl, Arc<dyn Kv>) {
+    let access = AccessControl::new(kv.clone(), None).unwrap();
+    set(&access, "ada", &[UserRole::Admin], with_token("another token")).await;
+    set(&access, "web", &[UserRole::Read(prefix.into())], with_token(TOKEN)).await;
+    let web = access.log_in(&Peer::with(false, None), Some(&token(TOKEN))).await.unwrap();
+    (access, Arc::new(store::CheckedKv::new(web, Arc::new(Overtaken { kv, write }), None)))
+}
+
+fn read(key: impl Into<Bytes>) -> Call {
+    Call::GetMany { at: ReadAt::Linearizable, keys: vec![key.into()] }
+}
+
+async fn answer_to(pipeline: &mut dyn Pipeline, number: u64) -> Result<Answer> {
+    let mut answers = Vec::new();
+    pipeline.submit();
+    loop {
+        poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
+        if let Some((_, answer)) = answers.drain(..).find(|(answered, _)| *answered == number) {
+            return answer;
+        }
+    }
+}
+
+#[tokio::test]
+async fn call_with_new_roles_does_not_authorize_an_earlier_read_in_its_pipeline() {
+    let (access, web) = overtaken_reader(Arc::new(MemoryKv::new()), "old", vec![Step::put("old", "secret")]).await;
+    let mut pipeline = web.pipeline().unwrap();
+    pipeline.push(1, read("old"));
+    set(&access, "web", &[UserRole::Read("new".into())], with_token(TOKEN)).await;
+    pipeline.push(2, read("new"));
+    let answer = answer_to(&mut *pipeline, 1).await;
+    assert!(matches!(answer, Err(Error::Unavailable(_))), "{answer:?}");
+}
+
+#[tokio::test]
+async fn read_is_denied_if_its_collection_is_renamed_back_meanwhile() {
+    for is_pipelined in [false, true] {
+        let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
+        let row = [&elements_prefix(b"old", 7)[..], b"ef"].concat();
+        let claim = Step::put(claim_row(b"old", 7), CollectionHead { version: 7, body: b"new" }.encode());
+        kv.call(Call::write(vec![claim], None)).await.unwrap();
+        let rename_back = vec![Step::Delete(claim_row(b"old", 7)), Step::put(&row, "secret")];
+        let (_access, web) = overtaken_reader(kv, "new", rename_back).await;
+        let answer = if is_pipelined {
+            let mut pipeline = web.pipeline().unwrap();
+            pipeline.push(1, read(row));
+            answer_to(&mut *pipeline, 1).await
+        } else {
+            web.call(read(row)).await
+        };
+        assert!(matches!(&answer, Err(Error::PermissionDenied(why)) if why.contains("moved")), "{answer:?}");
+    }
 }
 
 #[tokio::test]

@@ -141,3 +141,33 @@ impl RunBuilder {
         self.runs
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use coracle_core::{LogRead, Term};
+    use coracle_storage::{LogBatch, LogStore};
+
+    use super::*;
+    use crate::{log::LogOptions, sim_disk::SimDisk};
+
+    const GROUP: GroupId = GroupId(1);
+
+    #[test]
+    fn slow_read_of_a_damaged_copy_does_not_undo_its_repair() {
+        let disk = SimDisk::default();
+        let options = LogOptions { segment_bytes: 64 << 10, has_thread: false, salt: None };
+        let log = FileLog::open(Arc::new(disk.clone()), options, false).unwrap();
+        let entry = EntryBatch::new(Index(1), Term(1), [Entry::command("data")]);
+        log.write(&[LogBatch::append(GROUP, vec![entry.clone()])]).unwrap();
+        let located = log.groups.read()[&GROUP].locations(Index(1), Index(1), 0);
+        let segment = Segment::name(located[0].segment.header.number);
+        disk.edit(&segment, |content| content[located[0].offset as usize + ENTRY_HEADER] ^= 1);
+
+        log.write(&[LogBatch { repaired: entry.into(), ..LogBatch::append(GROUP, Vec::new()) }]).unwrap();
+        assert_eq!(log.read_entries(GROUP, &located).unwrap().1, Some(Index(1)));
+        assert!(matches!(log.read(GROUP, Index(1), Index(1), 0), Ok(LogRead::Entries(_))));
+        assert_eq!(log.recover(GROUP, 0).unwrap().damaged, []);
+    }
+}

@@ -214,3 +214,25 @@ fn file_shrinks_by_itself_after_a_group_is_deleted() {
     wait_until("the file shrinks", || len(&path) < 3 << 20);
     assert_eq!(count(&*other), 1);
 }
+
+#[test]
+fn changes_between_the_steps_of_a_rewrite_reach_the_new_file() {
+    let overwrite: fn(&dyn KvStore) = |kv| fill(kv, 0..4, 2);
+    let install_snapshot: fn(&dyn KvStore) = |kv| {
+        kv.replace_begin().unwrap();
+        kv.replace_add((0..4).map(|key| (format!("{key:04}").into(), vec![2; VALUE_BYTES].into())).collect()).unwrap();
+        kv.replace_end(Index(9)).unwrap();
+    };
+    for change in [overwrite, install_snapshot] {
+        let (engine, kv) = SimDisk::default().start(Mode::Plain, 1 << 20).unwrap();
+        fill(&kv, 0..4, 1);
+        let mut rewrite = Rewrite::begin(&engine.shared, 0).unwrap();
+        // Each step copies about one row.
+        let is_done = (0..2).any(|_| rewrite.step().unwrap());
+        change(&kv);
+        while !is_done && !rewrite.step().unwrap() {}
+        drop(rewrite);
+        let rows = kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(|(_, value)| value[0])), [2; 4]);
+    }
+}

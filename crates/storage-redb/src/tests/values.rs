@@ -23,8 +23,8 @@ use super::{
 };
 use crate::{
     RedbEngine, RedbOptions,
-    database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode, journal, reader::Position, transaction::Transaction},
-    engine::{collect::Pass, kv::RedbKv, rewrite::MARGIN_BYTES},
+    database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode, Part, journal, reader::Position, transaction::Transaction},
+    engine::{Shared, collect::Pass, kv::RedbKv, rewrite::MARGIN_BYTES},
     file::checksums::PAGE,
     row::{self, Stored},
     value_log,
@@ -97,6 +97,46 @@ fn overwrites_take_at_most_twice_the_live_space_after_a_collection() {
     assert!(segment_bytes(&disk) <= 2 * 60 * VALUE_BYTES, "{}", segment_bytes(&disk));
     assert!(!engine.shared.collect(Pass::Automatic).unwrap());
     assert_eq!(first_bytes(&kv), (0..60).map(|number| number.min(39)).collect::<Vec<u8>>());
+}
+
+/// Reads the first three values as the collector does, and moves them after `meanwhile` has run.
+fn move_values_after(shared: &Shared, meanwhile: impl FnOnce()) {
+    let keys = [0, 1, 2].map(|number| key(number).into_bytes());
+    let mut values = Vec::new();
+    let read = shared.transact("read", |transaction| {
+        for (key, pointer) in keys.iter().zip(transaction.pointers(GROUP, keys.iter().map(Vec::as_slice))?) {
+            values.push((key.clone(), pointer.unwrap(), vec![1; VALUE_BYTES]));
+        }
+        Ok(())
+    });
+    read.unwrap();
+    meanwhile();
+    let name = Part::Rows.name(GROUP);
+    shared.transact("move", |transaction| transaction.move_values(&name, &values, 1 << 20).map(drop)).unwrap();
+    shared.close_tables();
+}
+
+#[test]
+fn collection_does_not_undo_a_concurrent_overwrite_or_delete() {
+    let (engine, kv) = SimDisk::default().start(Mode::Checksums, CACHE_BYTES).unwrap();
+    let merge = || engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+    fill(&kv, 0..3, 1);
+    merge();
+    move_values_after(&engine.shared, || {
+        fill(&kv, 0..1, 2);
+        delete(&kv, 1..2);
+        merge();
+    });
+    assert_eq!(first_bytes(&kv), [2, 1]);
+}
+
+#[test]
+fn group_deleted_during_a_collection_does_not_return() {
+    let (engine, kv) = SimDisk::default().start(Mode::Checksums, CACHE_BYTES).unwrap();
+    fill(&kv, 0..3, 1);
+    engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+    move_values_after(&engine.shared, || engine.shared.delete_group(GROUP).unwrap());
+    assert!(engine.shared.database.view().unwrap().table(GROUP, Part::Rows).unwrap().is_none());
 }
 
 #[test]
