@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use coracle_kv::{
-    Changes, Condition, Error, Expiry, KeyRange, Outcome, ReadAt, Revision, Step, StepResult, Transaction,
+    Changes, Condition, Error, Expiry, KeyRange, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Value,
     history::{Operand, RangePage, RangeQuery, Relation, SortBy},
     store::{ChangeStream, WatchSpec, WriteRequest},
 };
@@ -32,15 +32,12 @@ fn outermost(name: &[u8], descending: bool) -> RangeQuery {
     RangeQuery { limit: 1, sort_by: SortBy::Created, descending, ..RangeQuery::new(contenders(name)) }
 }
 
-/// Returns the conditions that hold while a contender has its key.
-fn is_current(key: &Bytes, created: Revision) -> Vec<Condition> {
-    let created = Operand::Created(created);
-    vec![Condition::Exists(key.clone()), Condition::Compare(KeyRange::key(key), Relation::Equal, created)]
-}
-
 /// Runs a step if a contender still has its key. Returns whether the step ran.
 async fn if_current(store: &Store, contender: &pb::LeaderKey, step: Step) -> Result<bool> {
-    let conditions = is_current(&contender.key, Revision(contender.rev.cast_unsigned()));
+    let created = Operand::Created(Revision(contender.rev.cast_unsigned()));
+    let key = &contender.key;
+    let conditions =
+        vec![Condition::Exists(key.clone()), Condition::Compare(KeyRange::key(key), Relation::Equal, created)];
     let transaction = Transaction { conditions, then: vec![step], otherwise: Vec::new() };
     Ok(store.write::<Outcome>(WriteRequest::Transaction(transaction)).await?.held)
 }
@@ -49,11 +46,18 @@ async fn if_current(store: &Store, contender: &pb::LeaderKey, step: Step) -> Res
 struct Withdrawal(Option<(Store, Transaction)>);
 
 impl Withdrawal {
-    /// Prepares to delete `key` if the conditions hold, and if the client has not rejoined since `joined`.
-    fn arm(&mut self, store: &Store, key: &Bytes, joined: Revision, mut conditions: Vec<Condition>) {
-        conditions.push(Condition::RevisionIs(key.clone(), joined));
-        let then = vec![Step::Delete(key.clone())];
-        self.0 = Some((store.clone(), Transaction { conditions, then, otherwise: Vec::new() }));
+    /// Prepares to delete the key that a call has written as `own`, unless the client has rejoined by then.
+    fn new(store: Store, name: &[u8], key: Bytes, own: &Value) -> Withdrawal {
+        let conditions = vec![Condition::RevisionIs(key.clone(), own.modified)];
+        let delete = Transaction { conditions, then: vec![Step::Delete(key)], otherwise: Vec::new() };
+        if own.created == own.modified {
+            return Withdrawal(Some((store, delete)));
+        }
+        // The client's earlier call may have won, unless there is still an older contender.
+        let before = Operand::Created(Revision(own.created.0 - 1));
+        let conditions = vec![Condition::Compare(contenders(name), Relation::Greater, before)];
+        let otherwise = delete.into_steps().collect();
+        Withdrawal(Some((store, Transaction { conditions, then: Vec::new(), otherwise })))
     }
 }
 
@@ -79,19 +83,14 @@ async fn acquire(
     let key = Bytes::from([&name, format!("/{lease:x}").as_bytes()].concat());
     let put = Step::Put { key: key.clone(), value, expiry: Expiry::Lease(lease_id(lease)) };
     let join = Transaction { then: vec![put, Step::Get(key.clone())], ..Transaction::default() };
-    let contender = (store.clone(), key.clone());
+    let contender = (store.clone(), name.clone(), key.clone());
     // The write takes effect even if the client gives up meanwhile. A spawned task outlives the call, so it can still
     // withdraw.
     let joining = tokio::spawn(async move {
-        let (store, key) = contender;
+        let (store, name, key) = contender;
         let mut outcome: Outcome = store.write(WriteRequest::Transaction(join)).await?;
         let Some(StepResult::Value(Some(own))) = outcome.results.pop() else { return Err(unexpected()) };
-        let mut withdrawal = Withdrawal(None);
-        // A client whose key already existed may hold the lock.
-        if own.created == own.modified {
-            withdrawal.arm(&store, &key, own.modified, Vec::new());
-        }
-        Ok((withdrawal, own))
+        Ok((Withdrawal::new(store, &name, key, &own), own))
     });
     let (mut withdrawal, own) = joining.await.map_err(|_| status(Error::Closed))??;
     let created = (Revision(0), Revision(own.created.0 - 1));
@@ -105,10 +104,6 @@ async fn acquire(
             return Err(Status::unknown("mutex: session is expired"));
         }
         let Some(older) = older.first() else { break };
-        if own.created != own.modified {
-            // The client's earlier call may still be waiting too, and may win as soon as the older contender is gone.
-            withdrawal.arm(store, &key, own.modified, is_current(&older.key, older.value.created));
-        }
         let changes = [&older.key, &key].map(|key| watch(store, KeyRange::key(key), latest));
         next_change(&mut stream::select_all(changes)).await?;
     }

@@ -40,7 +40,7 @@ impl HeldLock {
     async fn new() -> HeldLock {
         let kv = Arc::new(MemoryKv::new());
         let lock = HeldLock { db: Level::new(kv.clone()), server: Server::new(kv, Arc::new(SingleNode)) };
-        for lease in [1, 2] {
+        for lease in [1, 2, 3] {
             assert!(lock.call("lease/grant", format!(r#"{{"ID": {lease}, "TTL": 600}}"#)).await);
         }
         assert!(lock.lock(1).await);
@@ -75,7 +75,7 @@ impl HeldLock {
 }
 
 #[tokio::test(start_paused = true)]
-async fn contender_whose_lease_ends_while_it_waits_does_not_get_the_lock() {
+async fn contender_whose_lease_is_revoked_while_it_waits_does_not_get_the_lock() {
     let lock = HeldLock::new().await;
     let call = lock.contend().await;
     lock.revoke(2).await;
@@ -100,6 +100,17 @@ async fn canceled_duplicate_call_does_not_release_the_lock_that_the_first_call_w
     lock.revoke(1).await;
     assert!(first.await);
     assert!(lock.cancel(duplicate).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn canceled_retry_withdraws_although_its_predecessor_has_left() {
+    let lock = HeldLock::new().await;
+    let mut predecessor = lock.lock(3);
+    timeout(IDLE, &mut predecessor).await.unwrap_err();
+    let _first = lock.contend().await;
+    let retry = lock.contend().await;
+    lock.revoke(3).await;
+    assert!(!lock.cancel(retry).await);
 }
 
 /// A store whose user changes wake nobody, as if the notification were still on its way.
