@@ -176,7 +176,7 @@ async fn pipelines_keep_their_order_while_links_stall() {
     let (cluster, addresses) = start_behind(&network);
     let (pushed, is_done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
     let mut connection = connect(&addresses[1]).unwrap();
-    // A node closes all other connections after a few seconds without a leader, which a busy machine can reach.
+    // Otherwise the node would close the connection after a few seconds without a leader, as on a busy machine.
     redis::cmd("READONLY").exec(&mut connection).unwrap();
     let producer = thread::spawn({
         let (pushed, is_done) = (pushed.clone(), is_done.clone());

@@ -320,7 +320,8 @@ mod tests {
     async fn expect_delivery(hub: &Hub, mailbox: &mut Mailbox, payload: &'static str) {
         let (key, value, _) = hub.row(&Message { channel: "news".into(), payload: payload.into(), is_sharded: false });
         hub.db.put(key, value).await.unwrap();
-        let message = poll_fn(|cx| mailbox.poll(&Access::default(), cx)).await.unwrap();
+        let next = poll_fn(|cx| mailbox.poll(&Access::default(), cx));
+        let message = timeout(Duration::from_secs(60), next).await.unwrap().unwrap();
         assert_eq!(message, Reply::Push(["message", "news", payload].map(|word| Reply::Bulk(word.into())).into()));
     }
 
