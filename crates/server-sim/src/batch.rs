@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
-use clap::{Parser, ValueEnum};
+use anyhow::{Result, bail, ensure};
+use clap::Parser;
 use coracle_storage::internal::simulator::Probe;
 use parking_lot::Mutex;
 
@@ -20,6 +20,7 @@ use crate::{
     child::{self, Run, Seed},
     options::Options,
     os, probes,
+    workloads::history,
 };
 
 const SEEDS: u64 = 100;
@@ -105,7 +106,7 @@ fn in_parallel<T>(
 
 fn trace_path(options: &Options, seed: Seed) -> String {
     let bug = options.bug.map(|bug| format!("-{}", probes::name(bug).replace("::", "-")));
-    format!("{TRACES}/server-{}{}.trace", seed.number, bug.unwrap_or_default())
+    format!("{TRACES}/server-{}-{}{}.trace", seed.profile, seed.number, bug.unwrap_or_default())
 }
 
 fn run_seeds(options: &Options) -> Result<Tally> {
@@ -150,7 +151,11 @@ fn report(options: &Options, tally: &Tally) -> Result<bool> {
     for (seed, failure) in failures {
         println!("seed {} failed: {failure}", seed.number);
         println!("  trace:  {}", trace_path(options, *seed));
-        println!("  replay: {} {}{bug}", program.display(), arguments(*seed)?);
+        println!("  replay: {} {}{bug}", program.display(), arguments(*seed));
+    }
+    if let Err(error) = history::check_verdicts(counts) {
+        println!("{error}");
+        return Ok(false);
     }
     let unreached = tally.unreached();
     if options.reach_probes_within.is_some() && failures.is_empty() && !unreached.is_empty() {
@@ -161,9 +166,8 @@ fn report(options: &Options, tally: &Tally) -> Result<bool> {
 }
 
 /// Returns the options that replay a seed.
-fn arguments(seed: Seed) -> Result<String> {
-    let profile = seed.profile.to_possible_value().context("unnamed profile")?;
-    Ok(format!("--profile {} --seed {}", profile.get_name(), seed.number))
+fn arguments(seed: Seed) -> String {
+    format!("--profile {} --seed {}", seed.profile, seed.number)
 }
 
 /// Prints the first of `seeds` that fails with a bug or without a recheck, and returns it.
@@ -172,7 +176,7 @@ fn first_failure(bug: Probe, seeds: impl Iterator<Item = Seed>, job: usize) -> R
     for seed in seeds {
         attempts += 1;
         if let Some(failure) = seed.run(Some(bug), job)?.failure {
-            println!("{}: {}, attempt {attempts}: {failure:.160}", probes::name(bug), arguments(seed)?);
+            println!("{}: {}, attempt {attempts}: {failure:.160}", probes::name(bug), arguments(seed));
             return Ok(Some(seed));
         }
     }

@@ -246,7 +246,8 @@ impl Cluster {
     fn launch(&mut self, host: Host) -> Result<()> {
         let shape = self.shape.clone();
         let disk = self.disk_path(host);
-        let is_embedded = self.rng.u8(..4) == 0;
+        // An embedded node has more threads that can be preempted.
+        let is_embedded = self.rng.u8(..4) <= u8::from(shape.preemption_max.is_some());
         let clock_percent = self.rng.u32(shape.clock_percents.0..=shape.clock_percents.1);
         note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
         count(&format!("starts with storage: {:?}", shape.store(host)));

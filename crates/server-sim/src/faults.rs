@@ -57,8 +57,15 @@ const FAULTS: [Fault; 29] = [
     Transfer, Transfer, Snapshot, Defragment, Verify, Weaken,
 ];
 
+/// The faults after which a majority serves again at once.
+const BRIEF_FAULTS: [Fault; 10] =
+    [Transfer, Transfer, Transfer, Transfer, ResetConnections, CutLinks, SlowThread, Snapshot, Defragment, Verify];
+
 /// Returns the faults that a seed injects.
 pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
+    if shape.profile == Profile::Busy {
+        return BRIEF_FAULTS.into();
+    }
     let is_chosen = |fault: &Fault| match fault {
         FillDisk => shape.profile == Profile::FullDisks,
         // No operator replaces a ledger's members.
@@ -84,7 +91,7 @@ impl Faults<'_> {
         let shape = self.cluster.shape.clone();
         let mut over_at = end;
         while os::now() < end {
-            sleep(up_to(&mut self.rng, shape.duration / 4));
+            sleep(up_to(&mut self.rng, (shape.duration / 4).max(Duration::from_secs(1))));
             self.pace.burst();
             sleep(up_to(&mut self.rng, millis(10) + shape.link_delay_max * 8));
             if shape.is_steady {

@@ -27,9 +27,15 @@ const QUEUE_MAX: Duration = millis(100);
 /// Time after which TCP sends a lost packet again.
 const RETRANSMISSION: Duration = millis(200);
 
+/// The longest time for which a link keeps its congestion, and the longest delay that this adds.
+const CONGESTION_TIME_MAX: Duration = millis(400);
+const CONGESTION_DELAY_MAX: Duration = millis(80);
+
 /// One direction between two hosts. Its connections share the bandwidth.
 pub(crate) struct Link {
     delay: Duration,
+    /// A further delay, and the time at which it changes.
+    congestion: (Duration, Duration),
     bits_per_second: u64,
     /// The time at which the packets that are queued now will have left.
     free_at: Duration,
@@ -66,10 +72,10 @@ impl Network {
     pub(crate) fn with_link<T>(&self, hosts: (Host, Host), work: impl FnOnce(&mut Link) -> T) -> T {
         let new = || {
             let rng = &mut *self.rng.lock();
-            let (free_at, down_until, lossy_until, reset) = Default::default();
+            let (congestion, free_at, down_until, lossy_until, reset) = Default::default();
             let delay = self.shape.link_delay_max.mul_f64(rng.f64());
             let bits_per_second = self.shape.link_bits_per_second_min << rng.u8(..4);
-            Link { delay, bits_per_second, free_at, bytes_sent: 0, down_until, lossy_until, reset }
+            Link { delay, congestion, bits_per_second, free_at, bytes_sent: 0, down_until, lossy_until, reset }
         };
         work(self.links.lock().entry(hosts).or_insert_with(new))
     }
@@ -138,7 +144,13 @@ impl Network {
                 link.free_at.max(now) + Duration::from_secs_f64(bytes as f64 * 8.0 / link.bits_per_second as f64);
             link.bytes_sent += bytes;
             let losses = u32::from(now < link.lossy_until && rng.u8(..10) == 0);
-            link.free_at + link.delay + up_to(&mut rng, link.delay / 4) + RETRANSMISSION * losses
+            let arrival = link.free_at + link.delay + up_to(&mut rng, link.delay / 4) + RETRANSMISSION * losses;
+            if now >= link.congestion.1 && hosts.0 != CLIENTS && hosts.1 != CLIENTS {
+                let is_congested = rng.u8(..100) < self.shape.congestion_percent;
+                let delay = if is_congested { CONGESTION_DELAY_MAX.mul_f64(rng.f64()) } else { Duration::ZERO };
+                link.congestion = (delay, now + CONGESTION_TIME_MAX.mul_f64(rng.f64()));
+            }
+            arrival + link.congestion.0
         })
     }
 

@@ -5,6 +5,7 @@ use std::{
     net::{Ipv4Addr, SocketAddrV4},
     path::PathBuf,
     sync::{Arc, OnceLock},
+    thread,
 };
 
 use anyhow::Result;
@@ -15,8 +16,14 @@ use tokio::{
     sync::{Notify, watch},
 };
 
-use crate::{application, faults::Fault, os::Host, shape::Shape};
+use crate::{
+    application,
+    faults::Fault,
+    os::{self, Host},
+    shape::Shape,
+};
 
+const WORKER: &str = "runtime";
 /// The data directory on each disk.
 pub(crate) const DATA: &str = "data";
 
@@ -62,7 +69,7 @@ pub(crate) struct Control {
 pub(crate) fn main(arguments: &Arguments, control: &Arc<Control>) {
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(arguments.shape.worker_threads)
-        .thread_name("runtime")
+        .thread_name(WORKER)
         .enable_all()
         .build();
     let served = runtime
@@ -72,7 +79,19 @@ pub(crate) fn main(arguments: &Arguments, control: &Arc<Control>) {
     control.exit.get_or_init(|| served);
 }
 
+/// Wakes an idle worker whenever another one is preempted, which may have been the one that polls sockets and timers.
+fn relieve_workers(runtime: &runtime::Handle) {
+    loop {
+        os::wait_for_preemption_of(WORKER);
+        runtime.spawn(async {});
+    }
+}
+
 async fn run(arguments: &Arguments, control: &Control) -> Result<()> {
+    if arguments.shape.worker_threads > 1 && arguments.shape.preemption_max.is_some() {
+        let runtime = runtime::Handle::current();
+        thread::spawn(move || os::without_preemption(|| relieve_workers(&runtime)));
+    }
     let server = serve(arguments, control);
     if arguments.shape.has_application() { application::run_beside(arguments, server).await } else { server.await }
 }

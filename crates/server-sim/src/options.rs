@@ -5,11 +5,17 @@ use std::{collections::BTreeSet, iter, num::NonZero};
 use clap::{Parser, ValueEnum};
 use coracle_storage::internal::simulator::Probe;
 
-use crate::{child::Seed, probes, shape::Profile, workloads::Name};
+use crate::{
+    child::Seed,
+    probes,
+    shape::Profile,
+    workloads::{HANDS, Name},
+};
 
 /// Number of consecutive skipped seeds after which no more are expected.
 const SKIPS_MAX: usize = 10_000;
-/// With `--all-profiles`, each profile runs once in this many seeds, and the usual one fills the rest.
+/// With `--all-profiles`, each profile runs once in this many seeds. The busy one also takes the last [`HANDS`] turns,
+/// and the usual one fills the rest.
 const PROFILE_PERIOD: u64 = 16;
 
 /// Simulate complete servers and their clients in virtual time with random faults, and check every response
@@ -62,8 +68,12 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn seed(&self, number: u64) -> Seed {
-        let turn = Profile::value_variants().get((number % PROFILE_PERIOD) as usize).filter(|_| self.all_profiles);
-        Seed { number, profile: turn.copied().unwrap_or(self.profile) }
+        let profile = match number % PROFILE_PERIOD {
+            _ if !self.all_profiles => self.profile,
+            turn if turn >= PROFILE_PERIOD - HANDS => Profile::Busy,
+            turn => Profile::value_variants().get(turn as usize).copied().unwrap_or_default(),
+        };
+        Seed { number, profile }
     }
 
     pub(crate) fn wanted_seeds(&self) -> impl Iterator<Item = Seed> {

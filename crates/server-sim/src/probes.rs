@@ -122,13 +122,19 @@ impl Probes {
 
 impl Simulator for Probes {
     fn reach(&self, probe: Probe) -> bool {
-        if !matches!(probe, Probe::Bug(_)) && self.reached.lock().insert(name(probe)) {
-            note(format_args!("{REACHED}{}", name(probe)));
+        if let Probe::Gap(_) = probe {
+            os::may_preempt_in_gap();
         }
-        if let Probe::Gap(gap) = probe {
-            self.widen(gap);
-        }
-        self.injected == Some(probe)
+        // A bug's switch would otherwise add a site for preemption exactly where the bug needs one.
+        os::without_preemption(|| {
+            if !matches!(probe, Probe::Bug(_)) && self.reached.lock().insert(name(probe)) {
+                note(format_args!("{REACHED}{}", name(probe)));
+            }
+            if let Probe::Gap(gap) = probe {
+                self.widen(gap);
+            }
+            self.injected == Some(probe)
+        })
     }
 
     fn has_small_limits(&self) -> bool {

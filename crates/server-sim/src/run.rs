@@ -71,6 +71,9 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
     let first_term = shape.is_steady.then(|| efficiency::term(&clients));
     let pace = Arc::new(Pace::until(os::now() + shape.duration));
     probes.hold_during(pace.clone());
+    if let Some(hold_max) = shape.preemption_max {
+        os::preempt_until(pace.end, hold_max);
+    }
     let mut faults = Faults {
         cluster: &mut cluster,
         network: network.clone(),

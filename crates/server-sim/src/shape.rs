@@ -1,6 +1,6 @@
 //! The settings that a seed chooses before it starts.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, fmt, path::Path, time::Duration};
 
 use clap::ValueEnum;
 use fastrand::Rng;
@@ -30,6 +30,14 @@ pub(crate) enum Profile {
     TinyDisks,
     /// No faults, but bulk writes that one follower cannot apply fast enough
     SlowState,
+    /// Clients that hardly pause, preempted threads, and only brief faults
+    Busy,
+}
+
+impl fmt::Display for Profile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
 }
 
 /// A node's storage engine.
@@ -69,6 +77,8 @@ pub(crate) struct Shape {
     pub(crate) held_gaps_percent: u8,
     /// The longest time for which a thread is held in a gap, beyond a few round trips.
     pub(crate) hold_max: Duration,
+    /// The longest time for which a thread is held anywhere else, if it is.
+    pub(crate) preemption_max: Option<Duration>,
     /// The time after which a Redis or etcd client gives up. Only a long one lets it see a node's own timeouts.
     pub(crate) client_timeout: Duration,
     /// Whether each node loses power once more before the checks, in an idle cluster.
@@ -95,6 +105,8 @@ pub(crate) struct Shape {
     pub(crate) clock_percents: (u32, u32),
     pub(crate) link_delay_max: Duration,
     pub(crate) link_bits_per_second_min: u64,
+    /// The share of the time in which a link between nodes is slower, so that clients overtake its messages.
+    pub(crate) congestion_percent: u8,
     pub(crate) sync_time_max: Duration,
     /// The cluster format until the first data is written, if it is an older one.
     pub(crate) first_format: Option<u32>,
@@ -126,7 +138,8 @@ pub(crate) const fn millis(millis: u64) -> Duration {
 
 impl Shape {
     pub(crate) fn new(rng: &mut Rng, profile: Profile) -> Shape {
-        let nodes = pick(rng, &[3, 3, 3, 4, 5]);
+        let seed = rng.get_seed();
+        let nodes = if profile == Profile::Busy { 3 } else { pick(rng, &[3, 3, 3, 4, 5]) };
         let has_slow_links = profile == Profile::SlowLinks;
         let think_time = millis(pick(rng, &[100, 100, 300]));
         let has_small_limits = rng.u8(..5) > 0 || profile == Profile::TinyDisks;
@@ -141,6 +154,7 @@ impl Shape {
             worker_threads: pick(rng, &[1, 1, 1, 2]),
             held_gaps_percent: pick(rng, &[0, 10, 10, 30, 30, 100]),
             hold_max: millis(pick(rng, &[50, 500, 500, 3000])),
+            preemption_max: None,
             client_timeout: Duration::from_secs(pick(rng, &[5, 45])),
             has_users: rng.u8(..4) > 0,
             // With the usual limits, hashing them would take most of the time.
@@ -157,6 +171,7 @@ impl Shape {
             clock_percents: pick(rng, &[(100, 100), (100, 100), (100, 100), (95, 105), (50, 200)]),
             link_delay_max: millis(pick(rng, if has_slow_links { &[60, 150, 300] } else { &[0, 2, 10] })),
             link_bits_per_second_min: if has_slow_links { 5_000_000 } else { 1_000_000_000 },
+            congestion_percent: 0,
             sync_time_max: millis(pick(rng, if profile == Profile::SlowDisks { &[500, 3000] } else { &[2, 40] })),
             ends_with_restarts: rng.bool(),
             is_steady: false,
@@ -168,18 +183,59 @@ impl Shape {
             faults: Vec::new(),
             workloads: Vec::new(),
         };
-        if profile == Profile::SlowState {
-            return shape.for_bulk_writes();
+        match profile {
+            Profile::SlowState => shape.for_bulk_writes(),
+            Profile::Busy => shape.busy(seed, rng),
+            _ => shape.with_workloads(rng),
         }
+    }
+
+    /// Chooses the workloads, and everything that depends on them.
+    fn with_workloads(self, rng: &mut Rng) -> Shape {
+        let profile = self.profile;
         let is_steady = matches!(profile, Profile::SlowLinks | Profile::SlowDisks) && rng.u8(..3) == 0;
-        let shape = if is_steady { shape.steady() } else { shape };
+        let shape = if is_steady { self.steady() } else { self };
         let shape = Shape { workloads: workloads::choose(&shape, &mut rng.fork()), ..shape };
         let faults = faults::choose(&shape, rng);
         let may_upgrade = shape.workloads.contains(&Name::Collections);
         let first_format = may_upgrade.then(|| pick(rng, &[None, Some(3), Some(3), Some(9)])).flatten();
         let starts_restored = profile == Profile::Usual && !shape.has_application() && rng.u8(..8) == 0;
         let shape = Shape { first_format, faults, starts_restored, ..shape };
-        Shape { other_stores: shape.choose_stores(rng), ..shape }
+        let shape = Shape { other_stores: shape.choose_stores(rng), ..shape };
+        if profile == Profile::Usual && rng.bool() { shape.unsteady(rng) } else { shape }
+    }
+
+    /// Adds short delays to threads and packets.
+    fn unsteady(self, rng: &mut Rng) -> Shape {
+        let preemption_max = Some(millis(pick(rng, &[4, 8, 16])));
+        Shape { preemption_max, congestion_percent: pick(rng, &[15, 25]), ..self }
+    }
+
+    /// Spends the seed on concurrent requests rather than on outages, restarts and further nodes.
+    fn busy(self, seed: u64, rng: &mut Rng) -> Shape {
+        let shape = Shape {
+            duration: Duration::from_secs(2),
+            think_time: millis(10),
+            outage_max: millis(200),
+            worker_threads: pick(rng, &[1, 2, 2]),
+            held_gaps_percent: pick(rng, &[0, 0, 10]),
+            hold_max: millis(50),
+            ends_with_restarts: false,
+            has_users: true,
+            has_passwords: false,
+            has_etcd: true,
+            has_grpc_peers: false,
+            has_small_limits: true,
+            quota_bytes: None,
+            log_entries_max: pick(rng, &[300, 10_000, 10_000]),
+            // A state machine whose data is cached runs in the event loop, as it usually does.
+            memory_bytes: pick(rng, &[1 << 20, 32 << 20, 32 << 20, 32 << 20]),
+            link_delay_max: millis(pick(rng, &[0, 0, 2])),
+            sync_time_max: millis(pick(rng, &[2, 2, 10])),
+            workloads: workloads::deal(seed),
+            ..self.unsteady(rng)
+        };
+        Shape { faults: faults::choose(&shape, rng), ..shape }
     }
 
     /// Leaves most seeds with `file:` storage only, which is the default and has the most code.

@@ -47,7 +47,7 @@ impl io::Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
         let host = os::host();
-        print!("{text}");
+        os::without_preemption(|| print!("{text}"));
         COUNTED.iter().filter(|it| text.contains(*it)).for_each(|it| count(&format!("nodes: {it}")));
         let is_excused = || host == os::CLIENTS || os::with_disk(host, |disk| disk.is_damaged);
         if text.contains("diverged") || text.contains("damaged") && !is_excused() {
@@ -78,12 +78,12 @@ pub(crate) fn start() {
 }
 
 pub(crate) fn note(text: impl fmt::Display) {
-    println!("{Place} {text}");
+    os::without_preemption(|| println!("{Place} {text}"));
 }
 
 /// Counts an event, so that a report shows what the seeds have covered.
 pub(crate) fn count(name: &str) {
-    *COUNTS.lock().entry(name.to_owned()).or_default() += 1;
+    os::without_preemption(|| *COUNTS.lock().entry(name.to_owned()).or_default() += 1);
 }
 
 /// Runs `work`, and names the workload in any violation that it finds.
@@ -102,9 +102,12 @@ pub(crate) fn violation(what: impl fmt::Display) -> ! {
 
 /// Ends the seed.
 pub(crate) fn finish(code: i32) -> ! {
-    COUNTS.lock().iter().for_each(|(name, count)| println!("{COUNT}{count} {name}"));
-    let (switches, hash) = os::switches();
-    println!("{COUNT}{} simulated seconds", os::now().as_secs());
-    println!("{switches} thread switches, with hash {hash:016x}");
-    process::exit(code)
+    os::without_preemption(|| {
+        COUNTS.lock().iter().for_each(|(name, count)| println!("{COUNT}{count} {name}"));
+        let (switches, hash) = os::switches();
+        println!("{COUNT}{} threads preempted", os::preemptions());
+        println!("{COUNT}{} simulated seconds", os::now().as_secs());
+        println!("{switches} thread switches, with hash {hash:016x}");
+        process::exit(code)
+    })
 }

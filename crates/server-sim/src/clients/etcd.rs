@@ -15,7 +15,10 @@ use futures_util::{FutureExt, StreamExt, stream};
 use http_body_util::BodyExt;
 use prost::Message;
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::AbortHandle,
+    time::{sleep, timeout},
+};
 use tonic::{
     Code, Status, Streaming,
     body::Body,
@@ -86,7 +89,22 @@ impl Etcd {
         path: &str,
         request: impl Message + 'static,
     ) -> Outcome<R> {
-        Ok(self.clients.block_on(self.client.call(path, request))?)
+        self.clients.block_on(self.send(path, request))
+    }
+
+    /// Like [`Etcd::call`], for concurrent requests.
+    pub(crate) async fn send<R: Message + Default + 'static>(
+        &self,
+        path: &str,
+        request: impl Message + 'static,
+    ) -> Outcome<R> {
+        Ok(self.client.call(path, request).await?)
+    }
+
+    /// Starts a call whose response nobody reads. Aborting the task cancels the call.
+    pub(crate) fn start(&self, path: &'static str, request: impl Message + 'static) -> AbortHandle {
+        let client = self.client.clone();
+        self.clients.runtime.spawn(async move { client.call::<()>(path, request).await }).abort_handle()
     }
 
     /// Authenticates at the JSON gateway, and calls a method there.

@@ -104,7 +104,7 @@ impl Clients {
         self.runtime.block_on(request)
     }
 
-    /// Returns a client of the native API that uses only `host`, or any node.
+    /// Returns a client of the native API that starts at `host`, or at any node. It moves on to the leader.
     pub(crate) fn native(&self, user: User, host: Option<Host>) -> Client {
         let mut options = ClientOptions::default();
         options.credentials = self.secret(user).map(|secret| match self.shape.has_passwords {

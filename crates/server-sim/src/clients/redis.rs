@@ -117,6 +117,12 @@ impl Redis {
         self.socket.timeout = timeout;
     }
 
+    /// Waits until more bytes have arrived, or the connection is closed. The parser may have buffered earlier replies.
+    pub(crate) fn is_readable_within(&self, patience: Duration) -> bool {
+        let Socket { runtime, stream, .. } = &self.socket;
+        self.is_broken || runtime.block_on(async { timeout(patience, stream.peek(&mut [0])).await.is_ok() })
+    }
+
     pub(crate) fn call(&mut self, command: &[impl AsRef<str>]) -> Outcome<Reply> {
         self.send(&[command]);
         self.receive()

@@ -10,6 +10,7 @@
 #![allow(unsafe_code, reason = "C functions take raw pointers")]
 
 use std::{
+    alloc::{GlobalAlloc, Layout, System},
     ffi::{CStr, c_char, c_int, c_long, c_uint, c_void},
     io,
     net::SocketAddrV4,
@@ -24,6 +25,7 @@ use rustix::io::Errno;
 
 use super::{
     Disk, IS_SIMULATED, Kernel, kernel,
+    preemption::{self, Point},
     scheduler::{self, Event, Gate},
     simulated,
     sockets::inode,
@@ -134,6 +136,66 @@ hooks! {
         ptr::write_bytes(cores, 0, len);
         *cores = 0b1111;
         Ok(0)
+    }
+}
+
+// Comparisons of keys and names.
+hooks! {
+    fn memcmp(one: *const c_void, other: *const c_void, len: usize) -> c_int {
+        may_preempt(Point::Comparison);
+        Ok(memcmp(one, other, len))
+    }
+
+    fn bcmp(one: *const c_void, other: *const c_void, len: usize) -> c_int {
+        may_preempt(Point::Comparison);
+        Ok(bcmp(one, other, len))
+    }
+}
+
+/// The system's allocator, before which a simulated thread can be preempted.
+struct Allocator;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+impl Allocator {
+    fn reach(point: Point) {
+        if IS_SIMULATED.get() {
+            simulated(false, || may_preempt(point));
+        }
+    }
+}
+
+// SAFETY: each method passes its arguments on to the system's allocator.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        Allocator::reach(Point::Allocation);
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        Allocator::reach(Point::Allocation);
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        Allocator::reach(Point::Allocation);
+        unsafe { System.realloc(block, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        Allocator::reach(Point::Deallocation);
+        unsafe { System.dealloc(block, layout) }
+    }
+}
+
+/// Keeps `errno`, because the caller may not have read it yet.
+fn may_preempt(point: Point) {
+    // SAFETY: the location belongs to this thread.
+    unsafe {
+        let errno = *libc::__errno_location();
+        preemption::reach(point);
+        *libc::__errno_location() = errno;
     }
 }
 
@@ -264,6 +326,7 @@ extern "C" fn run_thread(thread: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` has leaked this value. Freeing it would race with the running thread's allocations.
     let (gate, start, argument) = unsafe { *thread.cast::<(Gate, Start, *mut c_void)>() };
     wait_at_gate(gate);
+    preemption::start_thread();
     simulated(true, || start(argument));
     scheduler::exit()
 }
@@ -289,6 +352,7 @@ unsafe fn futex(word: *mut u32, operation: c_int, value: u32, timeout: Option<&t
         if kernel().scheduler.is_preempted() {
             scheduler::pause(Duration::ZERO);
         }
+        preemption::reach(Point::WakeUp);
         return Ok(count as c_long);
     }
     assert!([libc::FUTEX_WAIT, libc::FUTEX_WAIT_BITSET].contains(&operation), "unknown futex operation {operation}");

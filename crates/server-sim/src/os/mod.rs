@@ -4,11 +4,13 @@
 //! connects or syncs (`hooks.rs`). Everything above them is production code, including tokio and redb.
 //!
 //! - `scheduler.rs` runs one thread at a time, and advances the clock when all of them wait.
+//! - `preemption.rs` holds threads where they do not wait.
 //! - `sockets.rs` turns TCP sockets into local socket pairs, whose far ends go to the simulated network.
 //! - `disk.rs` remembers the unsynced changes to a node's files, so that a power cut can undo them.
 
 mod disk;
 mod hooks;
+mod preemption;
 mod scheduler;
 mod sockets;
 
@@ -29,9 +31,10 @@ use tokio::sync::mpsc::UnboundedSender;
 pub(crate) use self::{
     disk::Disk,
     hooks::{children_cpu_time, disable_address_randomization, pin_to_core, set_alarm},
+    preemption::{may_preempt_in_gap, preempt_until, preemptions, wait_for_preemption_of, without_preemption},
     sockets::Dial,
 };
-use self::{scheduler::Scheduler, sockets::Sockets};
+use self::{preemption::Preemption, scheduler::Scheduler, sockets::Sockets};
 
 /// A machine: the last byte of its IP address.
 pub(crate) type Host = u8;
@@ -46,6 +49,7 @@ pub(crate) struct ProcessId(usize);
 struct Kernel {
     rng: Rng,
     scheduler: Scheduler,
+    preemption: Option<Preemption>,
     sockets: Sockets,
     disks: BTreeMap<Host, Disk>,
     /// The sockets and locked files that a process's end releases, each with its inode.
@@ -79,7 +83,8 @@ fn with_kernel<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
 pub(crate) fn boot(mut rng: Rng, dials: UnboundedSender<Dial>) {
     let scheduler = Scheduler::new(rng.fork());
     let sockets = Sockets::new(dials);
-    KERNEL.get_or_init(|| Mutex::new(Kernel { rng, scheduler, sockets, disks: BTreeMap::new(), held: Vec::new() }));
+    let kernel = Kernel { rng, scheduler, preemption: None, sockets, disks: BTreeMap::new(), held: Vec::new() };
+    KERNEL.get_or_init(|| Mutex::new(kernel));
     IS_SIMULATED.set(true);
 }
 
@@ -115,6 +120,7 @@ pub(crate) fn spawn(host: Host, clock_percent: u32, main: impl FnOnce() + Send +
 
 /// Ends a process as SIGKILL does: none of its threads runs again, and its sockets and locks are released.
 pub(crate) fn kill(process: ProcessId) {
+    simulated(false, preemption::release_all);
     with_kernel(|kernel| {
         kernel.scheduler.kill(process);
         kernel.sockets.close_listeners(process);

@@ -32,6 +32,10 @@ pub(super) enum Event {
     Epoll(RawFd),
     /// The end of the thread with this handle.
     Exit(libc::pthread_t),
+    /// The preemption of a thread in this process.
+    Preemption(ProcessId),
+    /// The early end of the preemptions in this process.
+    Release(ProcessId),
 }
 
 struct Thread {
@@ -79,6 +83,10 @@ impl Scheduler {
 
     pub(super) fn process_id(&self) -> ProcessId {
         self.threads[0].process
+    }
+
+    pub(super) fn process_ids(&self) -> impl Iterator<Item = ProcessId> + use<> {
+        (0..self.processes.len()).map(ProcessId)
     }
 
     pub(super) fn process(&self) -> &Process {
@@ -142,6 +150,11 @@ impl Scheduler {
 
     pub(super) fn is_running(&self, handle: libc::pthread_t) -> bool {
         self.threads.iter().any(|thread| thread.handle == handle)
+    }
+
+    /// Returns whether a thread of the running process has this name, and waits for `event`.
+    pub(super) fn is_waiting(&self, name: &str, event: Event) -> bool {
+        self.threads.iter().any(|it| it.process == self.process_id() && it.event == Some(event) && it.name == name)
     }
 
     fn latency(&mut self) -> Duration {
@@ -212,7 +225,8 @@ pub(super) fn pause(duration: Duration) {
     wait(None, Some(deadline));
 }
 
-fn suspend(event: Option<Event>, deadline: Option<Duration>) -> bool {
+/// Like [`wait`], but ignores slowdowns.
+pub(super) fn suspend(event: Option<Event>, deadline: Option<Duration>) -> bool {
     let (own, next) = {
         let scheduler = &mut kernel().scheduler;
         let due = deadline.map(|deadline| deadline.max(scheduler.now) + scheduler.latency());

@@ -7,7 +7,7 @@ pub(crate) mod collections;
 mod commands;
 mod counters;
 mod expiry;
-mod history;
+pub(crate) mod history;
 mod journal;
 mod ledgers;
 mod locks;
@@ -24,6 +24,7 @@ mod values;
 mod watches;
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -114,6 +115,22 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
     Name::value_variants().iter().copied().filter(is_chosen).collect()
 }
 
+/// The number of consecutive busy seeds that together run all of their workloads.
+pub(crate) const HANDS: u64 = 4;
+
+/// Returns the workloads of a busy seed. They are dealt like cards, so that a few seeds leave none out.
+pub(crate) fn deal(seed: u64) -> Vec<Name> {
+    use Name::*;
+    #[rustfmt::skip]
+    let mut deck = [
+        History, History, Values, Values, Watches, Watches, Bank, Bank, Messages, Counters, Commands, Tables, Ranges,
+        Locks, Reads, Revocation, Collections, Expiry, Access, Queue,
+    ];
+    Rng::with_seed(seed / HANDS).shuffle(&mut deck);
+    let hand: BTreeSet<_> = deck.into_iter().skip((seed % HANDS) as usize).step_by(HANDS as usize).collect();
+    hand.into_iter().collect()
+}
+
 pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box<dyn Workload>> {
     Ok(match name {
         Name::Expiry => Box::new(expiry::Expiry),
@@ -124,7 +141,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Messages => Box::new(messages::Messages::new(clients, rng)),
         Name::Counters => Box::new(counters::Counters),
         Name::Commands => Box::new(commands::Commands::start(clients)?),
-        Name::Bank => Box::new(bank::Bank::open(clients)),
+        Name::Bank => Box::new(bank::Bank::open(clients, rng)),
         Name::Tables => Box::new(tables::Tables),
         Name::Ranges => Box::new(ranges::Ranges),
         Name::Ledgers => Box::<ledgers::Ledgers>::default(),
@@ -132,7 +149,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Monitor => Box::<monitor::Monitor>::default(),
         Name::Access => Box::new(access::Access),
         Name::Queue => Box::new(queue::Queue),
-        Name::Reads => Box::new(reads::Reads),
+        Name::Reads => Box::<reads::Reads>::default(),
         Name::Revocation => Box::new(revocation::Revocation::new(clients)),
         Name::Collections => Box::<collections::Collections>::default(),
         Name::Journal => Box::new(journal::Journal::open(clients)),

@@ -61,7 +61,7 @@ impl Workload for Queue {
             Ok(Redis::connect(&client.clients, APPLICATION, host)?)
         });
         // The executors are busy, as with a slow script, until long after the worker has gone.
-        let busy = millis(if client.shape().profile == Profile::Usual { 1500 } else { 20_000 });
+        let busy = millis(if matches!(client.shape().profile, Profile::Usual | Profile::Busy) { 1500 } else { 20_000 });
         let threads = Some("redis-executor".to_owned());
         os::slow_down(None, &Slowdown { threads, delay_max: None, until: os::now() + busy });
         worker.send(&[pop]);

@@ -21,8 +21,10 @@ use tokio::time::timeout;
 
 use super::{Client, Workload};
 use crate::{
-    clients::{ADMIN, Clients, Etcd, Failure, Outcome, RECOVERY_TIMEOUT, Redis, User, eventually, prefix_end},
-    shape::{millis, pick},
+    clients::{
+        ADMIN, Clients, Etcd, Failure, Outcome, RECOVERY_TIMEOUT, Redis, STRANGER, User, eventually, prefix_end,
+    },
+    shape::{millis, pick, up_to},
     trace::{count, violation},
 };
 
@@ -32,19 +34,26 @@ const KEY: &str = "revoked";
 const GRACE: Duration = millis(1000);
 
 /// The users who lose access while they read, in order.
-const SUSPECTS: [(User, Loss); 6] = [
-    (User("suspect0"), Loss::Role),
-    (User("suspect1"), Loss::Role),
-    (User("suspect2"), Loss::Secret),
-    (User("suspect3"), Loss::Role),
-    (User("suspect4"), Loss::Role),
-    (User("suspect5"), Loss::Role),
+const SUSPECTS: [(User, Loss); 12] = [
+    (User("suspectA"), Loss::Role),
+    (User("suspectB"), Loss::Role),
+    (User("suspectC"), Loss::Secret),
+    (User("suspectD"), Loss::Role),
+    (User("suspectE"), Loss::Role),
+    (User("suspectF"), Loss::Role),
+    (User("suspectG"), Loss::Role),
+    (User("suspectH"), Loss::Role),
+    (User("suspectI"), Loss::Secret),
+    (User("suspectJ"), Loss::Role),
+    (User("suspectK"), Loss::Role),
+    (User("suspectL"), Loss::Role),
 ];
 /// Number of reads after which a suspect moves to another node.
-const READS_PER_CONNECTION: usize = 10;
-
-/// Time for which a suspect watches its keys.
-const WATCH_TIME: Duration = millis(700);
+const READS_PER_CONNECTION: usize = 20;
+/// Number of reads that a connection begins after its secret is written.
+const LATE_READS: usize = 2;
+/// Number of think times for which a suspect watches its keys.
+const WATCH_FACTOR: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
@@ -82,6 +91,13 @@ impl Revocation {
         while client.think(16)
             && let Some(&(user, loss)) = SUSPECTS.get(self.round.load(Relaxed))
         {
+            if client.rng.bool() {
+                // Nodes are then still reacting to one change when the next arrives.
+                let admin = admin.clone();
+                let prefix = format!("other/{}/", client.rng.u32(..));
+                clients.runtime.spawn(async move { admin.set_user(with_roles(STRANGER, &[("write", &prefix)])).await });
+                sleep(up_to(&mut client.rng, millis(30)));
+            }
             let revoked = match loss {
                 Loss::Secret => clients.set_user(user, ("write", &prefix(user)), User("lost").secret()).is_ok(),
                 _ => clients.block_on(admin.set_user(with_roles(user, &[("write", "other/")]))).is_ok(),
@@ -112,7 +128,9 @@ impl Workload for Revocation {
                     Box::new(move |choice| read_native(&clients, &db, user, loss, choice))
                 }
                 2 if client.shape().has_etcd => match Etcd::connect(&clients, user, host) {
-                    Ok(etcd) => Box::new(move |choice| read_etcd(&etcd, user, choice)),
+                    Ok(etcd) => {
+                        Box::new(move |choice| read_etcd(&etcd, user, clients.shape.think_time * WATCH_FACTOR, choice))
+                    }
                     Err(failure) => Box::new(move |_| failure.to_string()),
                 },
                 _ => match Redis::connect(&clients, user, host) {
@@ -120,6 +138,7 @@ impl Workload for Revocation {
                     Err(failure) => Box::new(move |_| failure.to_string()),
                 },
             };
+            let mut late_reads = 0;
             for _ in 0..READS_PER_CONNECTION {
                 if !client.think(1) {
                     return;
@@ -129,7 +148,8 @@ impl Workload for Revocation {
                 if response.contains(&secret(user)) {
                     violation(format_args!("n{host} has shown {user:?} a secret ({loss:?}): {response:.300}"));
                 }
-                if SUSPECTS.get(self.round.load(Relaxed)).is_none_or(|(next, _)| *next != user) {
+                late_reads += usize::from(SUSPECTS.get(self.round.load(Relaxed)).is_none_or(|(next, _)| *next != user));
+                if late_reads > LATE_READS {
                     break;
                 }
             }
@@ -220,7 +240,7 @@ fn read_native(clients: &Clients, db: &Level, user: User, loss: Loss, choice: u8
         match choice % 8 {
             0 => shown(db.get_with(ReadAt::Stale, &key).await),
             1 => shown(db.prefix(prefix(user)).collect_all().await),
-            2 => shown(timeout(WATCH_TIME, watch).await),
+            2 => shown(timeout(clients.shape.think_time * WATCH_FACTOR, watch).await),
             3 if loss == Loss::Role => {
                 shown(db.transact(Transaction { then: vec![Step::get(&key)], ..Transaction::default() }).await)
             }
@@ -231,7 +251,7 @@ fn read_native(clients: &Clients, db: &Level, user: User, loss: Loss, choice: u8
     })
 }
 
-fn read_etcd(etcd: &Etcd, user: User, choice: u8) -> String {
+fn read_etcd(etcd: &Etcd, user: User, watch_time: Duration, choice: u8) -> String {
     let key = prefix(user).into();
     let range_end = prefix_end(&prefix(user)).into();
     let range = pb::RangeRequest { key, range_end, serializable: choice >= 128, ..Default::default() };
@@ -244,7 +264,7 @@ fn read_etcd(etcd: &Etcd, user: User, choice: u8) -> String {
         _ => {
             let request = pb::WatchCreateRequest { key: range.key, range_end: range.range_end, ..Default::default() };
             let responses =
-                etcd.watch(request).map(|mut stream| [(); 2].map(|()| etcd.receive(&mut stream, WATCH_TIME)));
+                etcd.watch(request).map(|mut stream| [(); 2].map(|()| etcd.receive(&mut stream, watch_time)));
             shown(responses)
         }
     }

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use super::{Client, Workload, label, padded};
 use crate::{
-    clients::{ADMIN, Failure, Outcome, eventually},
+    clients::{ADMIN, Etcd, Failure, Outcome, eventually},
     node::grpc_address,
     os,
     shape::{Shape, pick, up_to},
@@ -28,6 +28,7 @@ use crate::{
 
 const PREFIX: &str = "values/";
 const WRITERS: usize = 2;
+const READERS: usize = 3;
 /// The first keys are overwritten most often.
 const HOT_KEYS: usize = 8;
 /// Most are large enough for the value log.
@@ -49,9 +50,15 @@ struct Record {
 /// The labels that were written to one key. `None` stands for a deletion.
 #[derive(Debug, Default)]
 struct Writes {
-    by_revision: BTreeMap<u64, Option<String>>,
-    /// These may take effect at any time.
-    unknown: BTreeSet<Option<String>>,
+    by_revision: BTreeMap<u64, Write>,
+    /// These may take effect at any time after they were sent, and so after the revision that was known then.
+    unknown: Vec<(u64, Write)>,
+}
+
+#[derive(Debug)]
+struct Write {
+    label: Option<String>,
+    sent: Duration,
 }
 
 struct Read {
@@ -59,6 +66,7 @@ struct Read {
     keys: Range<usize>,
     /// The revisions that it may have read.
     revisions: RangeInclusive<u64>,
+    ended: Duration,
     labels: BTreeMap<String, String>,
 }
 
@@ -68,6 +76,8 @@ enum Method {
     Snapshot,
     Pin,
     History,
+    /// A range at one node, which may be behind.
+    Etcd,
 }
 
 fn key(number: usize) -> String {
@@ -76,12 +86,15 @@ fn key(number: usize) -> String {
 
 impl Workload for Values {
     fn clients(&self) -> usize {
-        WRITERS + 2
+        WRITERS + READERS + 1
     }
 
     fn run(&self, client: &mut Client) {
-        if client.number > WRITERS {
+        if client.number == WRITERS + READERS {
             return defragment(client);
+        }
+        if client.number >= WRITERS {
+            return self.keep_reading(client);
         }
         while client.think(3) {
             // A value that the collector is moving may belong to any key, so a burst overwrites many.
@@ -89,10 +102,6 @@ impl Workload for Values {
             let first = client.rng.usize(..=self.keys - len);
             let keys = first..first + len;
             let outcome = match client.rng.u8(..10) {
-                _ if client.number >= WRITERS => {
-                    let method = pick(&mut client.rng, &[Method::Scan, Method::Snapshot, Method::Pin, Method::History]);
-                    self.read(client, keys, method)
-                }
                 0 => self.delete(client, keys),
                 1 | 2 if client.shape().has_etcd && !client.is_in_burst => self.compact(client),
                 // One lasting value among short-lived ones leaves a segment that is worth collecting.
@@ -103,7 +112,7 @@ impl Workload for Values {
                 count("writes beyond the quota");
             }
         }
-        if client.number < WRITERS && client.shape().quota_bytes.is_some() {
+        if client.shape().quota_bytes.is_some() {
             eventually("a full store accepts deletions", || Ok(self.delete(client, 0..self.keys)?));
         }
     }
@@ -115,12 +124,12 @@ impl Workload for Values {
         }
         client.move_to(None);
         let Record { writes, reads, .. } = &mut *self.record.lock();
-        for Read { method, keys, revisions, labels } in reads {
+        for Read { method, keys, revisions, ended, labels } in reads {
             count("value ranges checked");
             for number in keys.clone() {
                 let found = labels.get(&key(number)).cloned();
                 let writes = writes.entry(number).or_default();
-                if !writes.explain(&found, revisions) {
+                if !writes.explain(&found, revisions, *ended) {
                     let key = key(number);
                     violation(format_args!("{method:?} at {revisions:?} has found {key} = {found:?} after {writes:?}"));
                 }
@@ -144,12 +153,13 @@ fn defragment(client: &mut Client) {
 }
 
 impl Writes {
-    /// Returns whether the key may have had a label at one of the revisions.
-    fn explain(&self, label: &Option<String>, revisions: &RangeInclusive<u64>) -> bool {
-        let first = self.by_revision.range(..=revisions.start()).next_back().map_or(&None, |(_, label)| label);
+    /// Returns whether the key may have had a label at one of the revisions, before a read has `ended`.
+    fn explain(&self, label: &Option<String>, revisions: &RangeInclusive<u64>, ended: Duration) -> bool {
+        let first = self.by_revision.range(..=revisions.start()).next_back().map_or(&None, |(_, write)| &write.label);
+        let fits = |write: &Write| write.label == *label && write.sent < ended;
         first == label
-            || self.by_revision.range(revisions.clone()).any(|(_, written)| written == label)
-            || self.unknown.contains(label)
+            || self.by_revision.range(revisions.clone()).any(|(_, write)| fits(write))
+            || self.unknown.iter().any(|(known, write)| known < revisions.end() && fits(write))
     }
 }
 
@@ -170,7 +180,7 @@ impl Values {
             batch.put(key(number), padded(&label, pick(&mut client.rng, &SIZES)));
             labels.push((number, Some(label)));
         }
-        self.record_write(labels, client.native(async |db| Ok(db.write(batch).await?.revision.0)))
+        self.record_write(labels, || client.native(async |db| Ok(db.write(batch).await?.revision.0)))
     }
 
     fn delete(&self, client: &mut Client, keys: Range<usize>) -> Outcome<()> {
@@ -180,25 +190,30 @@ impl Values {
         } else {
             batch.del_range(key(keys.start)..key(keys.end));
         }
-        let outcome = if client.shape().has_etcd && client.rng.u8(..3) == 0 {
-            let range_end = key(keys.end).into();
-            let request = pb::DeleteRangeRequest { key: key(keys.start).into(), range_end, prev_kv: false };
-            let response = client.etcd(|etcd| etcd.call("kv/deleterange", request));
-            response.map(|pb::DeleteRangeResponse { header, .. }| header.unwrap_or_default().revision as u64)
-        } else {
-            client.native(async |db| Ok(db.write(batch).await?.revision.0))
-        };
-        self.record_write(keys.map(|number| (number, None)).collect(), outcome)
+        let labels = keys.clone().map(|number| (number, None)).collect();
+        self.record_write(labels, || {
+            if client.shape().has_etcd && client.rng.u8(..3) == 0 {
+                let range_end = key(keys.end).into();
+                let request = pb::DeleteRangeRequest { key: key(keys.start).into(), range_end, prev_kv: false };
+                let response = client.etcd(|etcd| etcd.call("kv/deleterange", request));
+                response.map(|pb::DeleteRangeResponse { header, .. }| header.unwrap_or_default().revision as u64)
+            } else {
+                client.native(async |db| Ok(db.write(batch).await?.revision.0))
+            }
+        })
     }
 
-    fn record_write(&self, labels: Vec<(usize, Option<String>)>, outcome: Outcome<u64>) -> Outcome<()> {
+    fn record_write(&self, labels: Vec<(usize, Option<String>)>, send: impl FnOnce() -> Outcome<u64>) -> Outcome<()> {
+        let sent = os::now();
+        let known = self.record.lock().revisions.last().copied().unwrap_or(0);
+        let outcome = send();
         note(format_args!("values {:?} to {:?}: {outcome:?}", labels.first(), labels.last()));
         let record = &mut *self.record.lock();
         for (number, label) in labels {
             let writes = record.writes.entry(number).or_default();
             match outcome {
-                Ok(revision) => drop(writes.by_revision.insert(revision, label)),
-                Err(Failure::Unknown(_)) => drop(writes.unknown.insert(label)),
+                Ok(revision) => drop(writes.by_revision.insert(revision, Write { label, sent })),
+                Err(Failure::Unknown(_)) => writes.unknown.push((known, Write { label, sent })),
                 Err(_) => {}
             }
         }
@@ -216,27 +231,47 @@ impl Values {
         client.etcd(|etcd| etcd.compact(revision as i64)).map(drop)
     }
 
+    /// Most ranges are long enough to be read beside the writes, on another thread.
+    fn keep_reading(&self, client: &mut Client) {
+        let quick = if client.shape().has_etcd { Method::Etcd } else { Method::Scan };
+        let all = [Method::Scan, Method::Snapshot, Method::Pin, Method::History];
+        while client.think(if client.number == WRITERS { 3 } else { 2 }) {
+            let len = pick(&mut client.rng, &[1, 10, 10, 15, 30]);
+            let first = if client.rng.bool() { 0 } else { client.rng.usize(..=self.keys - len) };
+            let method = if client.number == WRITERS { pick(&mut client.rng, &all) } else { quick };
+            self.read(client, first..first + len, method).ok();
+        }
+    }
+
     fn read(&self, client: &mut Client, keys: Range<usize>, method: Method) -> Outcome<()> {
         let known = self.recent_revision(&mut client.rng, if let Method::History = method { 6 } else { 1 });
         let pause = up_to(&mut client.rng, client.clients.shape.think_time * 4);
         let range = key(keys.start)..key(keys.end);
-        let (revisions, rows) = client.native(async |db| read(db, range, method, known, pause).await)?;
+        let (revisions, rows) = match method {
+            Method::Etcd => client.etcd(|etcd| read_stale(etcd, range))?,
+            _ => client.native(async |db| read(db, range, method, known, pause).await)?,
+        };
         let labels = rows.into_iter().map(|(key, value)| (label(key), label(value))).collect();
-        self.record.lock().reads.push(Read { method, keys, revisions, labels });
+        self.record.lock().reads.push(Read { method, keys, revisions, ended: os::now(), labels });
         Ok(())
     }
 }
 
-/// Returns a range's rows, and the revisions that they may be from. `known` is a revision that was acknowledged.
-async fn read(
-    db: &Level,
-    range: Range<String>,
-    method: Method,
-    known: u64,
-    pause: Duration,
-) -> Result<(RangeInclusive<u64>, Vec<(Bytes, Bytes)>)> {
+/// A range's rows, and the revisions that they may be from.
+type Found = (RangeInclusive<u64>, Vec<(Bytes, Bytes)>);
+
+fn read_stale(etcd: &Etcd, Range { start, end }: Range<String>) -> Outcome<Found> {
+    let request =
+        pb::RangeRequest { key: start.into(), range_end: end.into(), serializable: true, ..Default::default() };
+    let pb::RangeResponse { header, kvs, .. } = etcd.range(request)?;
+    let revision = header.unwrap_or_default().revision as u64;
+    Ok((revision..=revision, kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()))
+}
+
+/// Reads through the native API. `known` is a revision that was acknowledged.
+async fn read(db: &Level, range: Range<String>, method: Method, known: u64, pause: Duration) -> Result<Found> {
     let (Revision(revision), rows) = match method {
-        Method::Scan => return Ok((known..=u64::MAX, db.scan(range).collect_all().await?)),
+        Method::Scan | Method::Etcd => return Ok((known..=u64::MAX, db.scan(range).collect_all().await?)),
         Method::Snapshot => {
             let snapshot = db.snapshot().await?;
             sleep(pause).await;

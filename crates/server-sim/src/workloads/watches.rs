@@ -22,7 +22,7 @@ use crate::{
 const PREFIX: &str = "watched/";
 /// The writers change this key after the end.
 const LAST: &str = "watched/last";
-const WRITERS: usize = 2;
+const WRITERS: usize = 3;
 /// The clients that catch up with the past again and again. They use one node, which shares pages between them.
 const LATECOMERS: usize = 2;
 
@@ -141,7 +141,8 @@ impl Watches {
             let host = (client.rng.u8(..4) > 0).then_some(host);
             client.move_to(host);
             let is_etcd = client.shape().has_etcd && client.rng.u8(..3) > 0;
-            let time = Some(up_to(&mut client.rng, millis(16_000))).filter(|time| os::now() + *time < client.pace.end);
+            let time = Some(up_to(&mut client.rng, client.clients.shape.duration * 2))
+                .filter(|time| os::now() + *time < client.pace.end);
             let end = self.listeners.listen(client.pace.end, || follow(client, &mut current, is_etcd, time));
             if end == Some(Ok(End::Compacted)) { self.streams.lock().push(current) } else { stream = Some(current) }
         }
@@ -150,10 +151,12 @@ impl Watches {
 
     fn catch_up(&self, client: &mut Client) {
         while client.think(8) {
-            let Some(mut stream) = self.new_stream(client, &[10, 30, 100]) else { continue };
+            let Some(mut stream) = self.new_stream(client, &[0, 10, 30, 100]) else { continue };
             client.move_to(Some(1));
             let is_etcd = client.shape().has_etcd && client.rng.bool();
-            let time = millis(50) + client.shape().link_delay_max * 8 + up_to(&mut client.rng, millis(1000));
+            let time = millis(50)
+                + client.shape().link_delay_max * 8
+                + up_to(&mut client.rng, client.clients.shape.duration / 7);
             follow(client, &mut stream, is_etcd, Some(time)).ok();
             self.streams.lock().push(stream);
         }

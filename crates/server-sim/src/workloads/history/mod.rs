@@ -12,10 +12,12 @@ mod runs;
 mod value;
 
 use std::{
+    collections::BTreeMap,
     thread::{self, sleep},
     time::Duration,
 };
 
+use anyhow::{Result, ensure};
 use coracle_sim::linearizability::{History, Verdict, check};
 use parking_lot::Mutex;
 
@@ -37,6 +39,15 @@ const TRANSACTIONS_MAX: usize = 300;
 const UNKNOWN_MAX: usize = 3;
 /// A crash can leave a dozen writes to one key with an unknown outcome, which have too many orders to try.
 const STEPS_MAX: u64 = 200_000;
+const CHECKED: &str = "histories checked";
+const UNCHECKED: &str = "histories with too many orders to check";
+
+/// Fails if the search has given up on more than a few histories, and on more than a tenth of them.
+pub(crate) fn check_verdicts(counts: &BTreeMap<String, u64>) -> Result<()> {
+    let [checked, unchecked] = [CHECKED, UNCHECKED].map(|name| counts.get(name).copied().unwrap_or(0));
+    ensure!(unchecked <= 3.max(checked / 9), "{unchecked} {UNCHECKED}, and only {checked} {CHECKED}");
+    Ok(())
+}
 
 #[derive(Default)]
 pub(super) struct Transactions(Mutex<Vec<Record>>);
@@ -221,8 +232,8 @@ impl Record {
     fn check_order(&self) {
         let Family { number, has_short_ttls, .. } = self.family;
         match check(&Store { has_short_ttls }, &self.history, STEPS_MAX) {
-            Verdict::Linearizable => count("histories checked"),
-            Verdict::Unknown { .. } => count("histories with too many orders to check"),
+            Verdict::Linearizable => count(CHECKED),
+            Verdict::Unknown { .. } => count(UNCHECKED),
             Verdict::NotLinearizable(obstacle) => {
                 let stuck = self.history.call(obstacle.stuck);
                 violation(format_args!(
