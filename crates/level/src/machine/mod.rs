@@ -285,6 +285,16 @@ impl LevelMachine {
         Ok(())
     }
 
+    /// Publishes the users if they have changed. The change must have been written to the store.
+    fn publish_users(&mut self) -> Result<()> {
+        // After a crash, a node without a quorum authenticates clients with the stored table.
+        if self.users.is_changed() && self.kv.is_durable() {
+            self.flushed = self.kv.flush()?;
+        }
+        self.users.publish();
+        Ok(())
+    }
+
     /// Writes any pending changes from earlier entries. Called before executing an entry that reads row ranges.
     fn write_pending(&mut self) -> Result<()> {
         if self.batch.is_empty() && !self.sessions.is_dirty() { Ok(()) } else { self.write() }
@@ -315,6 +325,11 @@ impl StateMachine for LevelMachine {
                 )));
             }
             for (index, entry) in entry_batch.iter() {
+                // Other threads read the store directly, and must not see a later write under the old users.
+                if self.users.is_changed() {
+                    self.write()?;
+                    self.publish_users()?;
+                }
                 match entry.kind {
                     EntryKind::Command => replies.push(self.execute(index.0, &entry.data)?),
                     EntryKind::Membership => self.apply_membership(index, &entry.data)?,
@@ -336,13 +351,9 @@ impl StateMachine for LevelMachine {
         self.past.collect_garbage(&*self.kv, written, &mut self.batch)?;
         self.write()?;
         self.past.blocks.split(&*self.kv)?;
-        // After a crash, a node without a quorum authenticates clients with the stored table.
-        if self.users.is_changed() && self.kv.is_durable() {
-            self.flushed = self.kv.flush()?;
-        }
         probes::BATCH_UNPUBLISHED.widen();
         // A watch checks the users before it returns changes.
-        self.users.publish();
+        self.publish_users()?;
         self.publish_size();
         self.publish_for_procedures();
         self.past.publish(self.applied.0);

@@ -273,3 +273,22 @@ fn c26_writes_to_claimed_rows_need_the_role_for_the_current_key_from_format_16_o
         }
     }
 }
+
+#[test]
+fn revocation_is_published_before_a_later_write_reaches_the_store() {
+    let store = Arc::new(MapStore::new());
+    let mut machine = open_with(store.clone(), 3);
+    set(&mut machine, "admin", vec![UserRole::Admin]).unwrap();
+    set(&mut machine, "reader", read("secret")).unwrap();
+    let change = UserChange { roles: Some(read("other")), ..UserChange::default() };
+    let revoke = encode_user_command(&UserCommand::Set { name: "reader".to_owned(), change });
+    let write = encode_command_of(Some(id(&machine, "admin")), &txn(vec![put("secret", "v")]));
+    let run = EntryBatch::new(machine.applied.next(), Term(1), [revoke, write].map(Entry::command));
+    machine.options.write_bytes_max = 0;
+
+    // The repeated run fails, which leaves the state that another thread could see in the middle of the batch.
+    machine.apply(&[run.clone(), run], &mut Vec::new()).unwrap_err();
+
+    assert!(store.read().keys().any(|row| row.ends_with(b"secret")));
+    assert_eq!(machine.users().table()["reader"].roles, read("other"));
+}
