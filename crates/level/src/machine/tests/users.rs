@@ -289,6 +289,6 @@ fn revocation_is_published_before_a_later_write_reaches_the_store() {
     // The repeated run fails, which leaves the state that another thread could see in the middle of the batch.
     machine.apply(&[run.clone(), run], &mut Vec::new()).unwrap_err();
 
-    assert!(store.read().keys().any(|row| row.ends_with(b"secret")));
+    assert!(store.read().rows.keys().any(|row| row.ends_with(b"secret")));
     assert_eq!(machine.users().table()["reader"].roles, read("other"));
 }
