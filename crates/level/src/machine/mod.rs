@@ -289,7 +289,11 @@ impl LevelMachine {
     fn publish_users(&mut self) -> Result<()> {
         // After a crash, a node without a quorum authenticates clients with the stored table.
         if self.users.is_changed() && self.kv.is_durable() {
-            self.flushed = self.kv.flush()?;
+            match self.kv.flush() {
+                // The store is waiting for space, and a revocation must not wait with it (C18).
+                Err(StorageError::Full { .. }) => {}
+                flushed => self.flushed = flushed?,
+            }
         }
         self.users.publish();
         Ok(())

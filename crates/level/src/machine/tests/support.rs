@@ -60,17 +60,19 @@ pub(super) struct Recording {
     boundaries: Option<Mutex<Vec<Map>>>,
     rows_max: usize,
     is_durable: bool,
+    /// Whether flushes fail for lack of space.
+    pub(super) is_full: Mutex<bool>,
 }
 
 impl Recording {
     pub(super) fn new(store: MapStore) -> Recording {
         let boundaries = Some(Mutex::new(vec![store.read().clone()]));
-        Recording { store, boundaries, rows_max: 2, is_durable: true }
+        Recording { store, boundaries, rows_max: 2, is_durable: true, is_full: Mutex::new(false) }
     }
 
     /// Returns a store that records nothing, and does not support direct updates.
     pub(super) fn without_updates(store: MapStore) -> Recording {
-        Recording { store, boundaries: None, rows_max: 3, is_durable: true }
+        Recording { store, boundaries: None, rows_max: 3, is_durable: true, is_full: Mutex::new(false) }
     }
 
     /// Returns a store that is not durable, so that its state is rebuilt at each start.
@@ -128,6 +130,9 @@ impl KvStore for Recording {
     }
 
     fn flush(&self) -> Result<Index> {
+        if *self.is_full.lock() {
+            return Err(StorageError::Full { place: "test".to_owned(), needed: 1 });
+        }
         self.forget();
         let flushed = self.store.flush()?;
         Ok(if self.is_durable { flushed } else { Index::ZERO })

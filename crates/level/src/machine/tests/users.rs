@@ -13,7 +13,7 @@ use crate::{
     machine::command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
-fn open_with(store: Arc<MapStore>, format: u32) -> LevelMachine {
+fn open_with(store: Arc<dyn KvStore>, format: u32) -> LevelMachine {
     let mut machine = LevelMachine::open(store, LevelOptions::default()).unwrap();
     let membership = Membership::of_voters([NodeId(1)]).with_format(format);
     apply(&mut machine, vec![Entry { kind: EntryKind::Membership, data: membership.encode() }]);
@@ -291,4 +291,18 @@ fn revocation_is_published_before_a_later_write_reaches_the_store() {
 
     assert!(store.read().rows.keys().any(|row| row.ends_with(b"secret")));
     assert_eq!(machine.users().table()["reader"].roles, read("other"));
+}
+
+#[test]
+fn c18_user_change_takes_effect_on_a_full_disk() {
+    let store = Arc::new(Recording::new(MapStore::new()));
+    let mut machine = open_with(store.clone(), 3);
+    set(&mut machine, "admin", vec![UserRole::Admin]).unwrap();
+    let flushed = machine.applied().flushed;
+    *store.is_full.lock() = true;
+
+    set(&mut machine, "reader", read("a")).unwrap();
+
+    assert_eq!(machine.users().table()["reader"].roles, read("a"));
+    assert_eq!(machine.applied().flushed, flushed);
 }
