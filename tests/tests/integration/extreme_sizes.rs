@@ -4,7 +4,7 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork,
     level::{
-        Error, Expiry, Level, Step, Transaction,
+        Error, Expiry, HandleOptions, Level, Step, Transaction,
         collections::{Ranked, Score},
         history::{HistoryCommand, Retention},
         machine::read_backup,
@@ -93,6 +93,7 @@ async fn check_collections(storage: &str) {
 async fn embed(storage: &str, format: u32) -> coracle::Node {
     let builder = coracle::Node::builder().address("/memory/1").network(&MemoryNetwork::new()).storage(storage);
     let builder = builder.limits(Limits::CEILING, SessionLimits::default()).command_timeout(TIMEOUT);
+    let builder = builder.handle_options(HandleOptions { deadline: TIMEOUT, ..HandleOptions::default() });
     builder.hold_format(format).build().await.unwrap()
 }
 
