@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use coracle_kv::{
     HandleOptions, KeyRange, ReadAt, Revision,
-    handle::Sessions,
     history::{HistoryStatus, RangePage, RangeQuery},
+    internal::retry,
     store::{Kv, ReadRequest, ReadResponse},
 };
 use parking_lot::Mutex;
@@ -47,6 +47,6 @@ impl Origin {
     async fn read<T: TryFrom<ReadResponse>>(&self, request: ReadRequest) -> Option<T> {
         let options = HandleOptions::default();
         let attempt = || self.kv.lookup(ReadAt::Stale, request.clone());
-        Sessions::retry(&options, attempt).await.ok()?.value.try_into().ok()
+        retry(&options, attempt).await.ok()?.value.try_into().ok()
     }
 }

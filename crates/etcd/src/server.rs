@@ -9,6 +9,7 @@ use coracle_kv::{
     auth::UserId,
     handle::Sessions,
     history::{HistoryCommand, HistoryStatus, Retention},
+    internal::retry,
     store::{Kv, ReadRequest, WriteRequest},
 };
 use coracle_listener::{Account, Budget, Purpose, Reservation, cpu};
@@ -191,7 +192,7 @@ impl Server {
         let status = |at| self.root.read::<Option<HistoryStatus>>(at, ReadRequest::History);
         if status(ReadAt::Stale).await?.is_none() && status(ReadAt::Linearizable).await?.is_none() {
             let enable = WriteRequest::History(HistoryCommand::Enable(Retention::default()));
-            Sessions::retry(&HandleOptions::default(), || self.root.kv.update(enable.clone(), None)).await?;
+            retry(&HandleOptions::default(), || self.root.kv.update(enable.clone(), None)).await?;
             tracing::info!("enabled history, which the etcd API requires");
         }
         Ok(())

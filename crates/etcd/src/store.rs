@@ -6,6 +6,7 @@ use coracle_kv::{
     Error, HandleOptions, KeyRange, ReadAt, Revision, Step,
     handle::Sessions,
     history::{EventPage, EventQuery, Position, RangePage, RangeQuery},
+    internal::retry,
     store::{ChangeStream, Kv, ReadRequest, ReadResponse, WatchSpec, WriteRequest, WriteResponse},
 };
 use coracle_listener::Account;
@@ -61,7 +62,7 @@ impl Store {
     where
         T: TryFrom<ReadResponse, Error = Error>,
     {
-        Sessions::retry(&HandleOptions::default(), || self.kv.lookup(at, request.clone())).await?.value.try_into()
+        retry(&HandleOptions::default(), || self.kv.lookup(at, request.clone())).await?.value.try_into()
     }
 
     pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_kv::Result<RangePage> {
@@ -116,6 +117,6 @@ impl Store {
     pub(crate) async fn retry<T: TryFrom<WriteResponse, Error = Error>>(&self, request: WriteRequest) -> Result<T> {
         let options = HandleOptions::default();
         let attempt = || self.kv.update(request.clone(), None);
-        Sessions::retry(&options, attempt).await.and_then(T::try_from).map_err(status)
+        retry(&options, attempt).await.and_then(T::try_from).map_err(status)
     }
 }

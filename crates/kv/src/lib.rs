@@ -85,6 +85,7 @@ pub mod internal {
     pub use crate::api::{
         Backoff, RankedScan, index_range,
         limits::within,
+        needs_later_format,
         resume::{PageMemory, read_revisions, resuming_watch, resuming_watch_with},
     };
     pub use crate::db::{AttemptError, Failure, SessionHost, SessionPool, retry};

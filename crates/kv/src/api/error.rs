@@ -172,6 +172,13 @@ impl Error {
     }
 }
 
+/// Returns whether a request is unsupported only until the cluster switches to a later format.
+///
+/// The error has no field for its cause, and released nodes store its text, so every such reason must name the format.
+pub fn needs_later_format(error: &Error) -> bool {
+    matches!(error, Error::Unsupported(why) if reword(why).contains("format"))
+}
+
 /// Formats a limit error. If several limits could be meant, it includes the name so that users can look it up.
 fn describe_limit(limit: &str, max: u64, got: u64) -> String {
     let (problem, unit) = match limit {
@@ -229,6 +236,16 @@ fn reword(reason: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_reasons_about_the_cluster_format_need_a_later_one() {
+        use unsupported::{ACCOUNTS, HISTORY, PROCEDURES, UPDATES, USERS};
+        for why in [UPDATES, USERS, PROCEDURES, HISTORY, ACCOUNTS] {
+            assert!(needs_later_format(&Error::Unsupported(why.to_owned())), "{why}");
+        }
+        assert!(!needs_later_format(&Error::not_implemented("watches")));
+        assert!(!needs_later_format(&Error::Protocol("invalid format".to_owned())));
+    }
 
     #[test]
     fn errors_are_classified_by_their_effect() {

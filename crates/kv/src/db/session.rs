@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::{
     keeper::Keeper,
-    retry::{Attempts, HandleOptions, retry},
+    retry::{Attempts, HandleOptions},
     session_pool::{AbandonedWrite, SessionHost, SessionPool},
 };
 use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
@@ -69,15 +69,6 @@ impl Sessions {
         attempt: impl FnMut(IdempotencyKey) -> F,
     ) -> Result<T> {
         self.shared.pool.send(&KvHost(kv), options, attempt).await
-    }
-
-    /// Retries an idempotent request, which needs no session.
-    #[doc(hidden)]
-    pub async fn retry<T, F: Future<Output = Result<T>>>(
-        options: &HandleOptions,
-        request: impl FnMut() -> F,
-    ) -> Result<T> {
-        retry(options, request).await
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {

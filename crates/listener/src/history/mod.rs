@@ -11,9 +11,8 @@ use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use coracle_kv::{
     Error, HandleOptions, ReadAt, Result, Revision,
-    handle::Sessions,
     history::{EventPage, EventQuery, Position},
-    internal::simulator::limit,
+    internal::{retry, simulator::limit},
     store::{Kv, ReadRequest},
 };
 use parking_lot::Mutex;
@@ -219,7 +218,7 @@ impl<E: Encoding> Hub<E> {
             cpu::spend(if is_large { READ_COPIES * bytes } else { 0 }).await;
             let look_up = || self.kv.lookup(ReadAt::Stale, request.clone());
             let EventPage { events, next, more, latest } =
-                Sessions::retry(&HandleOptions::default(), look_up).await?.value.try_into()?;
+                retry(&HandleOptions::default(), look_up).await?.value.try_into()?;
             cpu::spend(ITEM_COST * events.len()).await;
             let is_whole = next.revision > plan.from || !more;
             events.into_iter().filter(|it| !is_whole || it.revision < next.revision).for_each(|it| page.push(it));

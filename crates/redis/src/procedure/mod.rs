@@ -34,6 +34,7 @@ use std::{collections::VecDeque, sync::Arc};
 use coracle_kv::{
     Error, HandleOptions, Level, ReadAt,
     handle::Sessions,
+    internal::retry,
     procedure::{LocalReplica, StateReader},
     store::{Answer, Call, Kv, OrderedWriter, WriteRequest, WriteResponse},
 };
@@ -241,7 +242,7 @@ impl Caller {
     /// Waits until the replica's state has the consistency `at`.
     async fn read_barrier(&self, at: ReadAt) -> Result<(), Error> {
         let kv = self.db.kv();
-        Sessions::retry(&HandleOptions::default(), || kv.contains_many(at, Vec::new())).await.map(drop)
+        retry(&HandleOptions::default(), || kv.contains_many(at, Vec::new())).await.map(drop)
     }
 
     /// Returns the outcome in the answer to [`Invocation::call`].

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, HandleOptions, Result,
     auth::UserId,
-    handle::Sessions,
+    internal::retry,
     procedure::{Leadership, LocalReplica, Notice, StateReader},
     store::{self, Answer, Call, IdempotencyKey, Kv, KvPipeline, Pipeline, WriteRequest},
 };
@@ -227,7 +227,7 @@ impl Router {
             let kv = self.kv.clone();
             let signal = WriteRequest::Signal(message::encode(&Message::Left(waiter)));
             let options = HandleOptions::default();
-            tokio::spawn(async move { Sessions::retry(&options, || kv.update(signal.clone(), None)).await });
+            tokio::spawn(async move { retry(&options, || kv.update(signal.clone(), None)).await });
         }
     }
 

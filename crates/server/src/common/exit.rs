@@ -5,7 +5,7 @@ use std::{fmt, process::ExitCode};
 use coracle::{
     BuildError, FoundingRefusal, JoinRefusal, StartError,
     client::{ClusterError, Refusal, RefusalKind},
-    level::Error,
+    level::{Error, internal::needs_later_format},
     storage::StorageError,
 };
 
@@ -137,8 +137,7 @@ impl From<Error> for Failure {
                 "Nothing was written. Delete keys or add disk space; `coracle status` shows which nodes are low.",
             ),
             Error::PermissionDenied(_) => failure.hint("An admin can grant roles with `coracle user change`."),
-            // The error has no field for its cause, and released nodes store its text.
-            Error::Unsupported(why) if why.contains("format") => failure.hint(
+            _ if needs_later_format(&error) => failure.hint(
                 "Check the cluster format with `coracle status`. It is upgraded a few seconds after all members run this version without --hold-format; retry then.",
             ),
             Error::Protocol(_) => failure.hint("Check that --endpoints lists client addresses from a single cluster (see `coracle status`), that --tls-ca is the CA that signed their certificates, and that the client and node versions are compatible."),

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use coracle::{
     client::Credentials,
-    level::{Condition, Expiry, HandleOptions, ReadAt, Result, Step, StepResult, Transaction, handle::Sessions},
+    level::{Condition, Expiry, HandleOptions, ReadAt, Result, Step, StepResult, Transaction, internal::retry},
 };
 use ring::{aead, hkdf};
 use tokio::time::sleep;
@@ -63,7 +63,7 @@ pub(super) async fn decrypt(access: &AccessControl, token: &str) -> Result<Optio
     let name = String::from_utf8(name).unwrap_or_default();
     // This node may not have applied the secret or the user yet.
     for at in [ReadAt::Stale, ReadAt::Linearizable] {
-        let read = Sessions::retry(&HandleOptions::default(), || access.kv.get_many(at, vec![SECRET_KEY.into()])).await;
+        let read = retry(&HandleOptions::default(), || access.kv.get_many(at, vec![SECRET_KEY.into()])).await;
         let (Some(secret), Some(user)) = (read?.value.pop().flatten(), access.table().get(&name).cloned()) else {
             continue;
         };
