@@ -42,10 +42,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.read_at(ReadAt::Linearizable);
                 Ok(Reply::status("RESET"))
             }
-            _ => {
+            "quit" => {
                 self.is_closing = true;
                 Ok(Reply::OK)
             }
+            other => Err(Reply::error(format!("ERR unknown command '{other}'"))),
         }
     }
 
