@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{InstallSnapshot, NodeId, SnapshotMeta, Term};
-use coracle_storage::{SnapshotStore, SnapshotWriter, StorageError};
+use coracle_storage::{SnapshotReceiver, SnapshotStore, SnapshotWriter, StorageError};
 
 use crate::{
     Completion, SnapshotStreams,
@@ -19,9 +19,18 @@ pub struct SnapshotWorker {
     store: Arc<dyn SnapshotStore>,
     streams: SnapshotStreams,
     /// Snapshot that is being received.
-    open: Option<(SnapshotMeta, Box<dyn SnapshotWriter>)>,
+    open: Option<Transfer>,
     /// Snapshot that is being read for each peer.
     reads: BTreeMap<NodeId, ReadProgress>,
+}
+
+/// A snapshot that is being received.
+struct Transfer {
+    meta: SnapshotMeta,
+    /// The state that the snapshot streams into, or `None` if it goes to the snapshot store.
+    receiver: Option<Arc<dyn SnapshotReceiver>>,
+    /// `None` before the first chunk, after the last one, and after an error.
+    writer: Option<Box<dyn SnapshotWriter>>,
 }
 
 /// Verifies a snapshot while it is read for a peer, from its beginning and without gaps.
@@ -130,12 +139,17 @@ impl SnapshotWorker {
 
     /// Stores a chunk, unless it does not start at the current offset. The completion reports the current offset.
     pub fn store(&mut self, from: NodeId, term: Term, piece: InstallSnapshot) -> Completion {
-        let meta = piece.meta.clone();
-        match self.store_piece(piece) {
+        let InstallSnapshot { meta, offset, data } = piece;
+        let begin = || Transfer { meta: meta.clone(), receiver: self.streams.receiver_for(&meta), writer: None };
+        let mut transfer = self.open.take().filter(|open| open.meta == meta).unwrap_or_else(begin);
+        let stored = self.store_piece(&mut transfer, offset, &data);
+        let is_streamed = transfer.receiver.is_some();
+        self.open = transfer.writer.is_some().then_some(transfer);
+        match stored {
             Ok((offset, whole)) => Completion::SnapshotStored { from, term, meta: meta.into(), offset, whole },
             // The stored part stays. The leader asks for the offset and continues from there.
             // A state machine that receives the snapshot reports its own failures.
-            Err(error) if is_no_space(&error) || self.streams.receiver_for(&meta).is_some() => {
+            Err(error) if is_no_space(&error) || is_streamed => {
                 Completion::SnapshotNotStored { what: format!("the received snapshot: {error}") }
             }
             Err(error) => failed("the received snapshot", &error),
@@ -143,21 +157,21 @@ impl SnapshotWorker {
     }
 
     /// Stores a chunk. Returns the number of stored bytes, and whether the snapshot is complete.
-    fn store_piece(&mut self, piece: InstallSnapshot) -> Result<(u64, bool), StorageError> {
-        let InstallSnapshot { meta, offset, data } = piece;
-        let Some(mut writer) = self.writer(&meta)? else { return Ok((meta.size, true)) };
+    fn store_piece(&self, transfer: &mut Transfer, offset: u64, data: &Bytes) -> Result<(u64, bool), StorageError> {
+        let Some(mut writer) = self.take_writer(transfer)? else { return Ok((transfer.meta.size, true)) };
+        let meta = &transfer.meta;
         let fits = offset.checked_add(data.len() as u64).is_some_and(|end| end <= meta.size);
         if offset == writer.offset() && fits && !data.is_empty() {
-            writer.write(&data)?;
+            writer.write(data)?;
         }
         let stored = writer.offset();
         if stored < meta.size {
-            self.open = Some((meta, writer));
+            transfer.writer = Some(writer);
             return Ok((stored, false));
         }
         probes::SNAPSHOT_RECEIVED.widen();
         let _no_cleanup = self.streams.store_lock.lock();
-        match writer.commit(&meta) {
+        match writer.commit(meta) {
             Ok(()) => Ok((meta.size, true)),
             // The checksum of the received bytes is wrong. They are deleted, and the sender may start again.
             Err(StorageError::Damaged { .. }) => Ok((0, false)),
@@ -166,14 +180,13 @@ impl SnapshotWorker {
     }
 
     /// Returns the writer for a snapshot, or `None` if the snapshot is already complete.
-    fn writer(&mut self, meta: &SnapshotMeta) -> Result<Option<Box<dyn SnapshotWriter>>, StorageError> {
-        if let Some((open, writer)) = self.open.take()
-            && open == *meta
-        {
+    fn take_writer(&self, transfer: &mut Transfer) -> Result<Option<Box<dyn SnapshotWriter>>, StorageError> {
+        if let Some(writer) = transfer.writer.take() {
             return Ok(Some(writer));
         }
+        let meta = &transfer.meta;
         let latest = self.store.latest()?;
-        match self.streams.receiver_for(meta) {
+        match &transfer.receiver {
             _ if latest.as_ref() == Some(meta) => Ok(None),
             Some(receiver) if receiver.received().as_ref() == Some(meta) => Ok(None),
             Some(receiver) => receiver.begin(meta, latest.map_or(0, |latest| latest.size)).map(Some),
@@ -184,7 +197,7 @@ impl SnapshotWorker {
 
 impl std::fmt::Debug for SnapshotWorker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let open = self.open.as_ref().map(|(meta, writer)| (meta.content, writer.offset()));
+        let open = self.open.as_ref().and_then(|open| Some((open.meta.content, open.writer.as_ref()?.offset())));
         f.debug_struct("SnapshotWorker").field("open", &open).finish_non_exhaustive()
     }
 }

@@ -68,8 +68,8 @@ impl SnapshotStreams {
     }
 
     /// Returns the receiver if it takes this snapshot.
-    pub(crate) fn receiver_for(&self, meta: &SnapshotMeta) -> Option<&dyn SnapshotReceiver> {
-        self.receiver.as_deref().filter(|receiver| receiver.accepts(meta))
+    pub(crate) fn receiver_for(&self, meta: &SnapshotMeta) -> Option<Arc<dyn SnapshotReceiver>> {
+        self.receiver.clone().filter(|receiver| receiver.accepts(meta))
     }
 
     pub(crate) fn can_receive(&self) -> bool {
