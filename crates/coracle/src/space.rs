@@ -19,7 +19,7 @@ use coracle_level::{
 use coracle_node::{DiskReserve, RequestError, StartOptions};
 use coracle_storage::{
     Store, files,
-    internal::{DiskMeasurement, DiskPolicy, DiskRoom},
+    internal::{DiskMeasurement, DiskPolicy, DiskRoom, DisposableState},
 };
 use parking_lot::Mutex;
 
@@ -121,12 +121,17 @@ impl Space {
             group,
             size: machine.size.clone(),
             needs_snapshot: !machine.machine.is_durable(),
-            can_give_up: machine.machine.receiver().is_some(),
+            can_give_up: machine.machine.receiver().is_some()
+                && machine.machine.capabilities().get::<dyn DisposableState>().is_some(),
             reserve_bytes,
             latest: Mutex::default(),
             defragmenting: Arc::default(),
         });
         if space.size.is_some() && space.directory.is_some() {
+            // A store derives the default itself, because it follows the volume's size.
+            if let Some(bytes) = reserve_bytes {
+                store.set_reserve(bytes);
+            }
             let space = space.clone();
             let measure = move |round| space.measure(round);
             start.disk_reserve = Some(DiskReserve::with_margin(measure, may_grow, uses_margin));
@@ -149,8 +154,6 @@ impl Space {
         let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
         let free_bytes = disk.free_bytes;
         let reserve_bytes = self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes));
-        // The default follows the volume's size, which can change.
-        store.set_reserve(reserve_bytes);
         let measured = DiskMeasurement { free: free_bytes, unflushed, snapshot, reusable };
         let room = DiskPolicy { reserve_bytes }.room(measured, self.can_give_up);
         let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes: room.bytes, state_bytes };

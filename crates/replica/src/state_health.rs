@@ -1,5 +1,5 @@
-//! The worker's half of a rebuild (C31): it notices damage, fences off all work on the damaged state, and replaces that
-//! state.
+//! The worker's half of a rebuild (C31): it notices damage or the permission to give up the state (C35), fences off
+//! all work on that state, and replaces it.
 //!
 //! [`StateEffect`] and [`Completion`] cannot get new variants, so checks and resets travel as queries with reserved
 //! IDs. That also orders them with the other work. Their arguments and results are in [`StateHealth`].
@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{Index, SnapshotMeta};
-use coracle_storage::{Applied, Rebuild, SnapshotStore, StateMachine, StorageError};
+use coracle_storage::{Applied, Rebuild, SnapshotStore, StateMachine, StorageError, internal::DisposableState};
 use parking_lot::Mutex;
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     state_worker::{VerifyingReader, failed, has_room_for},
 };
 
-/// Query that polls the state machine for damage.
+/// Query that polls the state machine for a [`Cause`].
 pub(crate) const CHECK: RequestId = RequestId(1 << 59 | 0xc0);
 /// Query that carries out the pending [`Reset`].
 pub(crate) const RESET: RequestId = RequestId(1 << 59 | 0xc1);
@@ -36,19 +36,35 @@ pub struct StateHealth(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Mirrors `Exchange::damage`, so that the check before each effect takes no lock.
+    /// Mirrors `Exchange::cause`, so that the check before each effect takes no lock.
     is_damaged: AtomicBool,
     exchange: Mutex<Exchange>,
 }
 
 #[derive(Debug, Default)]
 struct Exchange {
-    /// Description of the first damage in the current state.
-    damage: Option<String>,
-    /// Whether the state is intact, but given up to make room (C35).
-    is_given_up: bool,
+    /// The first reason to replace the current state.
+    cause: Option<Cause>,
     reset: Option<Reset>,
     outcome: Option<ResetOutcome>,
+}
+
+/// The reason to replace a state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The state is damaged, as described.
+    Damage(String),
+    /// The state is intact, but the cluster has permitted giving it up to make room (C35).
+    NoRoom,
+}
+
+impl Cause {
+    pub(crate) fn describe(self) -> String {
+        match self {
+            Cause::Damage(what) => what,
+            Cause::NoRoom => "the state leaves no room for the leader's snapshot".to_owned(),
+        }
+    }
 }
 
 /// Request to replace the damaged state.
@@ -77,17 +93,14 @@ impl StateHealth {
         matches!(effect, StateEffect::Query { request: RESET, .. })
     }
 
-    /// Returns whether the state machine has reported recoverable damage and has not been reset since.
+    /// Returns whether the state machine has reported recoverable damage, or has given up its state, and has not been
+    /// reset since.
     pub fn is_damaged(&self) -> bool {
         self.0.is_damaged.load(Ordering::Acquire)
     }
 
-    pub(crate) fn damage(&self) -> Option<String> {
-        self.0.exchange.lock().damage.clone()
-    }
-
-    pub(crate) fn is_given_up(&self) -> bool {
-        self.0.exchange.lock().is_given_up
+    pub(crate) fn cause(&self) -> Option<Cause> {
+        self.0.exchange.lock().cause.clone()
     }
 
     pub(crate) fn request_reset(&self, reset: Reset) -> StateEffect {
@@ -102,15 +115,24 @@ impl StateHealth {
     /// Records the damage if the completion reports any.
     fn note(&self, completion: &Completion) {
         if let Completion::Failed { what, is_damage: true, .. } = completion {
-            let mut exchange = self.0.exchange.lock();
-            exchange.damage.get_or_insert_with(|| what.clone());
-            self.0.is_damaged.store(true, Ordering::Release);
+            self.fence(Cause::Damage(what.clone()));
         }
     }
 
-    /// Returns the completion for work that is refused because the state is damaged.
+    /// Refuses all work on the state until it is reset.
+    fn fence(&self, cause: Cause) {
+        let mut exchange = self.0.exchange.lock();
+        exchange.cause.get_or_insert(cause);
+        self.0.is_damaged.store(true, Ordering::Release);
+    }
+
+    fn describe(&self) -> String {
+        self.cause().map(Cause::describe).unwrap_or_default()
+    }
+
+    /// Returns the completion for work that is refused because the state is about to be replaced.
     fn refusal(&self) -> Option<Completion> {
-        let refuse = || Completion::Failed { what: self.damage().unwrap_or_default(), is_log: false, is_damage: true };
+        let refuse = || Completion::Failed { what: self.describe(), is_log: false, is_damage: true };
         self.is_damaged().then(refuse)
     }
 }
@@ -164,14 +186,23 @@ impl StateGuard {
                 Some(answered(RESET))
             }
             StateEffect::Query { request: CHECK, .. } if !self.health.is_damaged() => {
-                let checked = machine.check_health().and_then(|()| machine.maintain());
+                let checked = self.check(machine);
                 let completion = checked.map_or_else(|error| failed("the state machine", &error), |()| answered(CHECK));
-                self.health.0.exchange.lock().is_given_up = machine.rebuild() == Rebuild::GivenUp;
                 self.health.note(&completion);
                 Some(completion)
             }
             _ => self.health.refusal(),
         }
+    }
+
+    /// Polls for damage, and then either gives up the state or lets it do its housekeeping.
+    fn check(&self, machine: &mut dyn StateMachine) -> Result<(), StorageError> {
+        machine.check_health()?;
+        if machine.capabilities().get::<dyn DisposableState>().is_some_and(|state| state.take_permission()) {
+            self.health.fence(Cause::NoRoom);
+            return Ok(());
+        }
+        machine.maintain()
     }
 
     /// Looks for damage in the result of an effect.
@@ -208,7 +239,7 @@ impl StateGuard {
         };
         let mut exchange = self.health.0.exchange.lock();
         if matches!(outcome, ResetOutcome::Done { .. }) {
-            (exchange.damage, exchange.is_given_up) = (None, false);
+            exchange.cause = None;
             self.health.0.is_damaged.store(false, Ordering::Release);
         }
         exchange.outcome = Some(outcome);
@@ -236,7 +267,7 @@ impl StateGuard {
                 "the log is compacted, no stored snapshot covers the missing entries, and there is no other voter";
             return Ok(ResetOutcome::Refused(why.to_owned()));
         }
-        machine.set_aside(&self.health.damage().unwrap_or_default(), self.served)?;
+        machine.set_aside(&self.health.describe(), self.served)?;
         let snapshot = snapshot.filter(|meta| !reset.has_peers || has_room_for(machine, meta));
         if let Some(meta) = &snapshot {
             VerifyingReader::install(snapshots, meta, machine)?;

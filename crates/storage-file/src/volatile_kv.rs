@@ -7,7 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
+use coracle_storage::{Capabilities, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
 
 /// Key-value data in a store that is less durable than the log.
 ///
@@ -87,6 +87,10 @@ impl KvStore for VolatileKv {
             self.installed.store(0, Ordering::Relaxed);
         }
         Ok(is_empty)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.kv.capabilities()
     }
 
     fn check_health(&self) -> Result<()> {

@@ -16,7 +16,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    FlushJob, IncomingData, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow, VisitStart,
+    Capabilities, FlushJob, IncomingData, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow,
+    VisitStart,
 };
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -99,6 +100,7 @@ impl Engines {
         self.has_superseded.store(aside::has_superseded(&self.path), Ordering::Relaxed);
         let mode = if current.shared.database.has_checksums() { Mode::Checksums } else { Mode::Plain };
         let new = Arc::new(Engine::open(&self.path, self.options.clone(), mode)?);
+        new.shared.inherit_reserve(&current.shared);
         *self.current.lock() = new.clone();
         if self.is_closed.load(Ordering::SeqCst) {
             new.shared.close();
@@ -186,6 +188,10 @@ impl KvStore for Handle {
         *attached = Attached { generation: attached.generation + 1, ..new };
         groups.insert(self.group, Arc::downgrade(&self.attached));
         Ok(true)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.read().kv.capabilities()
     }
 
     fn check_health(&self) -> Result<()> {

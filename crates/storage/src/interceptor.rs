@@ -6,8 +6,8 @@ use bytes::Bytes;
 use coracle_core::{EntryBatch, Index, LogTime};
 
 use crate::{
-    Applied, ExternalMachine, FlushJob, MachineKind, Queried, Rebuild, Result, SnapshotReader, SnapshotSource,
-    StateMachine,
+    Applied, Capabilities, ExternalMachine, FlushJob, MachineKind, Queried, Rebuild, Result, SnapshotReader,
+    SnapshotSource, StateMachine,
 };
 
 /// Code that runs around another state machine's calls, for example to measure or audit them.
@@ -204,6 +204,10 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
 
     fn maintain(&mut self) -> Result<()> {
         self.inner.maintain()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
     }
 
     fn receiver(&self) -> Option<Arc<dyn crate::SnapshotReceiver>> {

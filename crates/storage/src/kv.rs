@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 
-use crate::{Durability, Result, StorageError};
+use crate::{Capabilities, Durability, Result, StorageError};
 
 /// Longest key that a [`KvStore`] must accept. The key-value state machine builds its rows' keys from keys of up to
 /// 64 KiB, which escaping can double.
@@ -163,7 +163,20 @@ pub trait KvEngine: Send + Sync {
 /// A store must accept keys of up to [`KV_KEY_BYTES_MAX`] and values of up to [`KV_VALUE_BYTES_MAX`]. Rows come from
 /// committed entries, so rejecting one stops the node, and stops it again at every start.
 ///
-/// Only the first eight methods are required. The others have defaults.
+/// # Methods to implement
+///
+/// Only the first eight are required: [`applied`](Self::applied), [`write`](Self::write), [`get`](Self::get),
+/// [`scan`](Self::scan), [`flush`](Self::flush), [`replace_begin`](Self::replace_begin),
+/// [`replace_add`](Self::replace_add) and [`replace_end`](Self::replace_end). The others have defaults, and come in
+/// groups:
+///
+/// | To | Start with |
+/// |---|---|
+/// | Make writes cheaper | [`update`](Self::update) |
+/// | Make reads cheaper | [`inspect`](Self::inspect) |
+/// | Describe durability, and choose which thread runs a call | [`is_durable`](Self::is_durable) |
+/// | Reclaim space, and survive damage | [`defragment`](Self::defragment) |
+/// | Offer any later feature | [`capabilities`](Self::capabilities) |
 pub trait KvStore: Send + Sync {
     /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and
     /// `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is
@@ -384,5 +397,12 @@ pub trait KvStore: Send + Sync {
     /// Returns the error that stopped the store.
     fn check_health(&self) -> Result<()> {
         Ok(())
+    }
+
+    // The extension point. New features go here instead of adding methods.
+
+    /// Returns the optional interfaces that this store offers. A wrapper must forward it. Must not block.
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default()
     }
 }

@@ -6,6 +6,8 @@
 //! Raw state machines implement [`StateMachine`]. Most applications use the `coracle` crate's `typed` module instead,
 //! which adds encoding, retries and snapshots. To wrap another state machine, implement [`Interceptor`].
 //!
+//! Each of the large traits starts with its few required methods. New optional features are [`Capabilities`].
+//!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 //!
 //! A state machine needs no cluster to apply entries. For brevity, this one uses the superseded [`Machine`] trait:
@@ -42,6 +44,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod capabilities;
 mod checksum;
 mod compat;
 mod disk_policy;
@@ -73,6 +76,7 @@ pub mod internal;
 #[cfg(feature = "rows")]
 mod rows;
 
+pub use capabilities::Capabilities;
 #[doc(hidden)]
 pub use checksum::crc32;
 #[doc(hidden)]

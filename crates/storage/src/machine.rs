@@ -5,7 +5,7 @@ use std::{any::Any, io::Read, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, Index, LogTime};
 
-use crate::{ExternalMachine, FlushJob, MachineKind, Result, StorageError};
+use crate::{Capabilities, ExternalMachine, FlushJob, MachineKind, Result, StorageError};
 
 /// A state machine's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -45,7 +45,19 @@ pub enum Rebuild {
 /// To wrap another state machine, implement [`Interceptor`](crate::Interceptor) instead. A wrapper that implements this
 /// trait silently replaces each method that it omits with the default.
 ///
-/// Only the first seven methods are required. The others have defaults.
+/// # Methods to implement
+///
+/// Only the first seven are required: [`applied`](Self::applied), [`apply`](Self::apply), [`query`](Self::query),
+/// [`flush`](Self::flush), [`is_durable`](Self::is_durable), [`snapshot`](Self::snapshot) and
+/// [`install`](Self::install). The others have defaults, and come in groups:
+///
+/// | To | Start with |
+/// |---|---|
+/// | Describe the state | [`kind`](Self::kind) |
+/// | Use log time and deadlines | [`log_time`](Self::log_time) |
+/// | Choose which thread runs a call | [`begin_query`](Self::begin_query) |
+/// | Rebuild a damaged state | [`rebuild`](Self::rebuild) |
+/// | Offer any later feature | [`capabilities`](Self::capabilities) |
 pub trait StateMachine: Send {
     /// Returns the state machine's progress. At startup, this reflects the recovered state.
     fn applied(&self) -> Applied;
@@ -237,6 +249,13 @@ pub trait StateMachine: Send {
     fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
         let _ = required;
         Err(StorageError::Invalid(format!("the state machine cannot be rebuilt after {reason}")))
+    }
+
+    // The extension point. New features go here instead of adding methods.
+
+    /// Returns the optional interfaces that this state machine offers. A wrapper must forward it. Must not block.
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default()
     }
 
     // Links to Coracle's own state machines.

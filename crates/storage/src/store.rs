@@ -6,7 +6,7 @@ use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{KvStore, LogStore, Result, SnapshotStore, StorageError};
+use crate::{Capabilities, KvStore, LogStore, Result, SnapshotStore, StorageError};
 
 /// The kinds of failure that an acknowledged write survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -110,7 +110,18 @@ impl From<StoredIdentity> for Identity {
 
 /// A node's storage. Its log, snapshots and key-value data belong together.
 ///
-/// Only the first seven methods are required. The others have defaults.
+/// # Methods to implement
+///
+/// Only the first seven are required: [`engine`](Self::engine), [`durability`](Self::durability),
+/// [`identity`](Self::identity), [`set_identity`](Self::set_identity), [`log`](Self::log),
+/// [`snapshots`](Self::snapshots) and [`kv`](Self::kv). The others have defaults, and come in groups:
+///
+/// | To | Start with |
+/// |---|---|
+/// | Report doubts about durability or ownership | [`durability_doubt`](Self::durability_doubt) |
+/// | Host many groups | [`set_cluster`](Self::set_cluster) |
+/// | Keep a disk reserve | [`directory`](Self::directory) |
+/// | Offer any later feature | [`capabilities`](Self::capabilities) |
 pub trait Store: Send + Sync {
     /// Returns the engine name as it appears in the storage URL, for example `memory` or `sled`.
     fn engine(&self) -> &'static str;
@@ -245,4 +256,11 @@ pub trait Store: Send + Sync {
     /// Sets the disk space that the node keeps free, for the store's background work.
     #[doc(hidden)]
     fn set_reserve(&self, _bytes: u64) {}
+
+    // The extension point. New features go here instead of adding methods.
+
+    /// Returns the optional interfaces that this store offers. A wrapper must forward it. Must not block.
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default()
+    }
 }

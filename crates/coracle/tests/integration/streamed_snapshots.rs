@@ -16,7 +16,9 @@ use coracle_level::{
     machine::{LevelMachine, LevelOptions},
     wire::encode_user_command,
 };
-use coracle_storage::{Intercepted, Interceptor, LogBatch, Rebuild, StateMachine, Store, files::directory_bytes};
+use coracle_storage::{
+    Intercepted, Interceptor, LogBatch, Rebuild, StateMachine, Store, files::directory_bytes, internal::DisposableState,
+};
 
 use crate::common::get;
 
@@ -134,12 +136,14 @@ fn c35_given_up_state_keeps_its_users_across_a_restart() {
     store.set_reserve(u64::MAX);
     assert!(machine.receiver().unwrap().begin(&meta, u64::MAX).is_err());
     let mut request = RoomRequest::new(machine.comparisons());
+    let disposal = machine.capabilities().get::<dyn DisposableState>().unwrap();
     // The replies name the round, and then grant the request.
     for (now, reply) in [(Time::ZERO, 9), (Time::ZERO.plus(Duration::from_secs(1)), 2)] {
-        assert!(machine.check_health().is_ok() && request.poll(now).is_some());
+        assert!(!disposal.take_permission() && request.poll(now).is_some());
         request.on_reply(now, reply);
     }
-    assert!(machine.check_health().is_err() && machine.rebuild() == Rebuild::GivenUp);
+    assert!(machine.check_health().is_ok(), "the permission is not damage");
+    assert!(disposal.take_permission() && machine.rebuild() == Rebuild::GivenUp);
     machine.set_aside("a test", Index(3)).unwrap();
     store.set_reserve(0);
     // The snapshot is older than the state that was given up, and lacks the second user.
@@ -205,6 +209,7 @@ fn snapshot_streams_through_an_interceptor_only_if_it_opts_in() {
 
     let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
     let mut machine = Intercepted::new(Box::new(open(&*store)), Streaming);
+    assert!(machine.capabilities().get::<dyn DisposableState>().is_some());
     receive(&machine, &meta, &bytes);
     machine.install_received(meta.last_included_index).unwrap();
     assert_eq!(machine.applied().applied, meta.last_included_index);

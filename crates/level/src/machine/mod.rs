@@ -59,8 +59,8 @@ use coracle_core::{
     EntryBatch, EntryKind, Index, LogTime,
 };
 use coracle_storage::{
-    Applied, FlushJob, KvStore, Queried, Rebuild, Result, SnapshotReader, SnapshotReceiver, SnapshotSource,
-    StateMachine, StorageError,
+    Applied, Capabilities, FlushJob, KvStore, Queried, Rebuild, Result, SnapshotReader, SnapshotReceiver,
+    SnapshotSource, StateMachine, StorageError,
 };
 use coracle_tables::batch;
 pub use coracle_tables::comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
@@ -461,6 +461,10 @@ impl StateMachine for LevelMachine {
 
     fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
         self.start_rebuild(reason, required)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default().with(self.disposal())
     }
 
     fn kind(&self) -> coracle_storage::MachineKind {

@@ -10,7 +10,8 @@ use std::sync::{
 
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_1, Index};
-use coracle_storage::{Rebuild, Result, SnapshotSource, StorageError};
+use coracle_storage::{Rebuild, Result, SnapshotSource, StorageError, internal::DisposableState};
+use coracle_tables::comparison::ComparisonFeed;
 
 use super::{LevelMachine, kept_users, layout, snapshot};
 
@@ -26,7 +27,7 @@ pub(super) struct Health {
     /// Whether a replica comparison has found that the current state differs from the majority.
     pub(super) has_diverged: bool,
     /// Whether the replica has been told that the state is given up.
-    is_given_up: AtomicBool,
+    is_given_up: Arc<AtomicBool>,
     /// Whether the store may hold the users of a state that was given up.
     has_kept_users: bool,
     /// The applied index at the last housekeeping.
@@ -65,6 +66,20 @@ impl SnapshotSource for Backup {
     }
 }
 
+/// Passes the cluster's permission to give up the state on to the replica.
+struct Disposal {
+    comparisons: ComparisonFeed,
+    is_given_up: Arc<AtomicBool>,
+}
+
+impl DisposableState for Disposal {
+    fn take_permission(&self) -> bool {
+        let is_granted = self.comparisons.take_grant();
+        self.is_given_up.fetch_or(is_granted, Relaxed);
+        is_granted
+    }
+}
+
 impl LevelMachine {
     pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
         // A backup omits the history, because a restored cluster starts a new one.
@@ -73,12 +88,11 @@ impl LevelMachine {
     }
 
     pub(super) fn find_damage(&self) -> Result<()> {
-        self.kv.check_health().and_then(|()| check(&self.health.damage))?;
-        if self.comparisons.feed.take_grant() {
-            self.health.is_given_up.store(true, Relaxed);
-            return Err(StorageError::damaged("the key-value state", "it leaves no room for the leader's snapshot"));
-        }
-        Ok(())
+        self.kv.check_health().and_then(|()| check(&self.health.damage))
+    }
+
+    pub(super) fn disposal(&self) -> Arc<dyn DisposableState> {
+        Arc::new(Disposal { comparisons: self.comparisons(), is_given_up: self.health.is_given_up.clone() })
     }
 
     /// Only divergence can reach snapshots undetected. Other damage may hit every replica at once, and they must not
@@ -107,7 +121,8 @@ impl LevelMachine {
             let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
             return Err(StorageError::Invalid(what.to_owned()));
         }
-        (self.health.has_diverged, self.health.is_given_up) = (false, AtomicBool::new(false));
+        self.health.has_diverged = false;
+        self.health.is_given_up.store(false, Relaxed);
         self.health.has_kept_users = is_given_up;
         let kept = if is_given_up { kept_users::rows(&self.users.feed(), required) } else { Vec::new() };
         // This resets every table, and keeps the feeds.

@@ -13,7 +13,7 @@ use super::{Replica, apply::Applying};
 use crate::{
     Completion, Effect, RequestError, StateEffect, StateHealth,
     internal::probes,
-    state_health::{CHECK, RESET, Reset, ResetOutcome},
+    state_health::{CHECK, Cause, RESET, Reset, ResetOutcome},
 };
 
 /// Maximum number of rebuilds in a row. Damage that returns this often points to a failing disk, or to a cause that a
@@ -101,6 +101,9 @@ impl Replica {
     pub(super) fn on_rebuild_completion(&mut self, completion: &Completion) -> bool {
         match completion {
             Completion::Failed { .. } if self.survives(completion) => self.abandon_state(),
+            Completion::Answered { request: CHECK, .. } if self.rebuild_cause() == Some(Cause::NoRoom) => {
+                self.abandon_state();
+            }
             Completion::Answered { request: RESET, .. } if self.rebuilding.phase == Phase::Resetting => self.on_reset(),
             Completion::Applied { .. }
             | Completion::Flushed { .. }
@@ -112,19 +115,26 @@ impl Replica {
         true
     }
 
+    fn rebuild_cause(&self) -> Option<Cause> {
+        self.rebuilding.health.as_ref()?.cause()
+    }
+
     /// Stops using the state, and ends everything that depends on it.
     fn abandon_state(&mut self) {
         if self.is_state_abandoned() {
             return;
         }
+        // Unlike other answers, a check's answer can lead to further effects.
+        self.is_drained = false;
+        let cause = self.rebuild_cause();
         let rebuilding = &mut self.rebuilding;
         if rebuilding.phase == Phase::Healthy && self.now.since(rebuilding.finished_at) >= FORGET_AFTER {
             rebuilding.attempts = 0;
         }
-        rebuilding.is_given_up = rebuilding.health.as_ref().is_some_and(StateHealth::is_given_up);
+        rebuilding.is_given_up = cause == Some(Cause::NoRoom);
         rebuilding.attempts += u32::from(!rebuilding.is_given_up);
         rebuilding.phase = Phase::Draining { reset_at: self.now };
-        rebuilding.damage = rebuilding.health.as_ref().and_then(StateHealth::damage).unwrap_or_default();
+        rebuilding.damage = cause.map(Cause::describe).unwrap_or_default();
         self.raft.abandon_state(self.now);
         self.core_idle = None;
         self.effects.late.retain(|effect| match effect {

@@ -6,7 +6,7 @@ use coracle_storage::{Result, internal::DiskPolicy};
 
 use super::{Shared, rewrite::MARGIN_BYTES};
 
-/// Stands for the volume's default reserve, until the node sets its own.
+/// Stands for the volume's default reserve, unless the node is configured with another.
 pub(super) const DEFAULT_RESERVE: u64 = u64::MAX;
 
 impl Shared {
@@ -14,8 +14,13 @@ impl Shared {
         self.reserve.store(bytes.min(u64::MAX / 4), Ordering::Relaxed);
     }
 
+    /// Takes over the reserve of the engine that this one replaces.
+    pub(crate) fn inherit_reserve(&self, earlier: &Shared) {
+        self.reserve.store(earlier.reserve.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
     /// Returns the space that the node keeps free.
-    pub(super) fn reserve_bytes(&self) -> Result<u64> {
+    pub(crate) fn reserve_bytes(&self) -> Result<u64> {
         match self.reserve.load(Ordering::Relaxed) {
             DEFAULT_RESERVE => self.database.disk.reserve_bytes(&self.path),
             bytes => Ok(bytes),

@@ -43,6 +43,16 @@ fn groups_that_share_a_damaged_file_set_it_aside_once() {
 }
 
 #[test]
+fn c30_configured_reserve_outlives_a_damaged_database() {
+    let (_directory, _, engine) = new_engine();
+    let kv = engine.kv(GROUP).unwrap();
+    engine.set_reserve(12_345);
+    damage(&engine);
+    assert!(kv.set_aside("a test").unwrap());
+    assert_eq!(engine.engines.current().shared.reserve_bytes().unwrap(), 12_345);
+}
+
+#[test]
 fn c31_diverged_group_leaves_the_data_of_other_groups_alone() {
     for is_other_open in [true, false] {
         let (_directory, path, engine) = new_engine();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::Index;
 
 use super::faults::{Fault, Faults, Op, error};
-use crate::{KvBatch, KvOp, KvStore, Page, Result, ScanRange};
+use crate::{Capabilities, KvBatch, KvOp, KvStore, Page, Result, ScanRange};
 
 /// Key-value data with the injected faults of a [`FaultyStore`](super::FaultyStore).
 pub(super) struct FaultyKv {
@@ -76,6 +76,10 @@ impl KvStore for FaultyKv {
 
     fn set_aside(&self, reason: &str) -> Result<bool> {
         self.inner.set_aside(reason)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
     }
 
     fn check_health(&self) -> Result<()> {

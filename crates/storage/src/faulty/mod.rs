@@ -18,7 +18,7 @@ use coracle_core::{ClusterId, GroupId};
 
 pub use self::faults::{Fault, Faults, Op};
 use self::{kv::FaultyKv, log::FaultyLog, snapshot::FaultySnapshots};
-use crate::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use crate::{Capabilities, Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
 
 /// A store whose operations fail as configured by [`Faults`]. Clones share the same store.
 #[derive(Clone)]
@@ -84,6 +84,10 @@ impl Store for FaultyStore {
 
     fn durability_doubt(&self) -> Option<&'static str> {
         self.inner.durability_doubt()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
     }
 
     fn may_answer(&self) -> bool {

@@ -2,4 +2,7 @@
 
 pub mod simulator;
 
-pub use crate::disk_policy::{DiskMeasurement, DiskPolicy, DiskRoom};
+pub use crate::{
+    disk_policy::{DiskMeasurement, DiskPolicy, DiskRoom},
+    incoming::DisposableState,
+};

@@ -1,7 +1,15 @@
 //! Rebuilding a damaged state without a restart (C31).
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
 use coracle_core::{EntryBatch, FORMAT_MAX};
-use coracle_storage::{Applied, Rebuild, SnapshotReader, SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{
+    Applied, Capabilities, Rebuild, SnapshotReader, SnapshotSource, StateMachine, StorageError,
+    internal::DisposableState,
+};
 
 use super::*;
 use crate::testing::{Build, Disk, List};
@@ -14,12 +22,24 @@ const ROTS: &str = "rots";
 const DIVERGES: &str = "diverges";
 /// Query that finds the state wrong, although the storage is fine.
 const OUTVOTED: &str = "outvoted";
+/// Query that permits giving up the state.
+const PERMITTED: &str = "permitted";
+
+#[derive(Default)]
+struct Permission(AtomicBool);
+
+impl DisposableState for Permission {
+    fn take_permission(&self) -> bool {
+        self.0.swap(false, Relaxed)
+    }
+}
 
 /// List that supports rebuilds, and breaks on request.
 struct Fragile {
     list: List,
     disk: Option<Disk>,
     is_storage_damaged: bool,
+    permission: Arc<Permission>,
 }
 
 impl StateMachine for Fragile {
@@ -32,6 +52,7 @@ impl StateMachine for Fragile {
     fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
         let query = str::from_utf8(query).unwrap();
         self.is_storage_damaged |= query == DAMAGED || query == ROTS;
+        self.permission.0.fetch_or(query == PERMITTED, Relaxed);
         if query == DIVERGES {
             let wrong = [&self.list.query(&[])?[..], &[0xff; 8]].concat();
             self.list.install(self.list.applied().applied, &mut &wrong[..])?;
@@ -59,6 +80,9 @@ impl StateMachine for Fragile {
     fn check_health(&self) -> Result<(), StorageError> {
         if self.is_storage_damaged { Err(StorageError::damaged("the list", DAMAGED)) } else { Ok(()) }
     }
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default().with::<dyn DisposableState>(self.permission.clone())
+    }
     fn set_aside(&mut self, _: &str, _: Index) -> Result<(), StorageError> {
         self.disk.iter().for_each(|disk| *disk.lock() = Default::default());
         (self.list, self.is_storage_damaged) = (List::new(self.disk.clone()), false);
@@ -69,7 +93,7 @@ impl StateMachine for Fragile {
 /// Returns a cluster that has applied 50 commands, and its leader.
 fn filled(count: u64, is_durable: bool, configure: fn(&mut ReplicaOptions)) -> (Cluster, NodeId) {
     let open = |disk: Option<Disk>| -> Box<dyn StateMachine> {
-        Box::new(Fragile { list: List::new(disk.clone()), disk, is_storage_damaged: false })
+        Box::new(Fragile { list: List::new(disk.clone()), disk, is_storage_damaged: false, permission: Arc::default() })
     };
     let build = Build { configure, open, clock_offset: |_, _| Duration::ZERO, format: FORMAT_MAX };
     let mut cluster = Cluster::with_build(count, is_durable, 61, build);
@@ -164,6 +188,24 @@ fn c31_snapshot_of_a_diverged_state_is_not_reused_even_after_a_restart() {
         cluster.start(follower);
         cluster.cut.clear();
         cluster.run_for(10 * SECOND);
+        cluster.await_rebuild(follower);
+    }
+}
+
+#[test]
+fn c35_giving_up_a_state_is_not_damage_however_often_it_happens() {
+    let (mut cluster, leader) = filled(3, true, small_log);
+    let follower = cluster.other_than(leader);
+    for _ in 0..5 {
+        cluster.provoke(follower, PERMITTED).unwrap();
+        cluster.delivered.clear();
+        cluster.isolate(follower);
+        cluster.call(follower, crate::Replica::check_state);
+        assert!(cluster.run_until(SECOND, |cluster| cluster.replica(follower).is_rebuilding()));
+        assert_eq!(cluster.replica(follower).state_damage(), None);
+        cluster.cut.clear();
+        assert!(cluster.run_until(30 * SECOND, |cluster| !cluster.replica(follower).is_rebuilding()));
+        assert!(cluster.has_sent_snapshot());
         cluster.await_rebuild(follower);
     }
 }

@@ -1,5 +1,7 @@
 //! The disk reserve. Commands longer than 8 bytes count as growing.
 
+use coracle_storage::internal::DiskRoom;
+
 use super::*;
 use crate::Reply;
 
@@ -22,10 +24,14 @@ fn cluster(format: u32) -> (Cluster, [NodeId; 3]) {
 
 impl Cluster {
     fn set_rooms(&mut self, rooms: &[(NodeId, u64)]) {
+        self.set_rooms_and_margin(rooms, None);
+    }
+
+    fn set_rooms_and_margin(&mut self, rooms: &[(NodeId, u64)], margin: Option<u64>) {
         for &(id, bytes) in rooms {
             let now = self.now;
             let applied = self.replica(id).status().applied_index;
-            self.call(id, |replica| replica.set_disk_room(now, bytes, applied));
+            self.call(id, |replica| replica.record_disk(now, DiskRoom { bytes, margin, above_floor: None }, applied));
         }
         self.run_for(SECOND / 10);
     }
@@ -137,9 +143,7 @@ fn c30_small_additions_end_with_the_margin() {
     let (mut cluster, [leader, a, b]) = cluster(15);
     cluster.call(leader, |replica| replica.set_margin_check(|command| command.len() == 5));
     for (margin, is_admitted) in [(1 << 20, true), (0, false)] {
-        NODES.into_iter().for_each(|id| cluster.call(id, |replica| replica.set_disk_margin(Some(margin))));
-        cluster.set_rooms(&[(leader, AMPLE), (a, 0), (b, 0)]);
-        cluster.call(leader, |replica| replica.set_disk_margin(None));
+        cluster.set_rooms_and_margin(&[(leader, AMPLE), (a, 0), (b, 0)], Some(margin));
         assert_eq!([100, 5, 4].map(|bytes| cluster.write(a, bytes).is_ok()), [false, is_admitted, true]);
     }
 }
