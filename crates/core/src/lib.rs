@@ -74,5 +74,5 @@ pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, Read
 /// Support for other Coracle crates. Not covered by the compatibility promise.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::side_message::{ClockReading, FreeSpace, ProcessMessage, SideMessage, Signal, Standing};
+    pub use crate::side_message::{ClockReading, FreeSpace, SideMessage, Signal, Standing};
 }

@@ -171,7 +171,7 @@ impl Body {
             | Body::HeartbeatResponse { .. }
             | Body::ReadIndex { .. }
             | Body::ReadIndexResponse { .. } => true,
-            // A clock reading or a disk report, which may have to precede a vote.
+            // A side message. A clock reading, for one, may have to precede a vote.
             Body::ProposeResponse { .. } => SideMessage::from_body(self).is_some(),
             // `TimeoutNow` has to follow the outcomes of forwarded commands, which its receiver would give up on.
             _ => false,

@@ -1,19 +1,24 @@
 //! Peer messages that are not part of Raft, and their encodings.
 //!
-//! [`Body`] is released and cannot gain variants, so each of these takes a `Body` value that Raft never sends. Only
-//! this module knows which.
+//! [`Body`] is released and cannot gain variants, so these messages travel in the *carrier*: a `Body` value that Raft
+//! never sends, which holds a kind and a payload. Every transport carries it unchanged. A message from version 0.1.3
+//! also has a *fallback* encoding, for peers that do not announce the carrier.
+//!
+//! To add a message, give it a variant and an unused kind in `to_carrier` and `from_carrier`, and no fallback.
 
-use alloc::vec::Vec;
+use alloc::{vec, vec::Vec};
 use core::time::Duration;
 
-use crate::{Body, GroupId, Index, LogTime, Term};
+use bytes::Buf;
+
+use crate::{Body, Forwarded, GroupId, Index, LogTime, Term};
 
 /// Marks a disk report. It exceeds every term, so older versions ignore the report as an invalid clock reading.
 const DISK_REPORT: u64 = 1 << 63;
 /// Marks a disk report that holds the margin. Like [`DISK_REPORT`], it exceeds every index.
 const MARGIN: u64 = 1 << 62;
 
-/// A message between two replicas of a group.
+/// A message between two replicas of a group, or between their processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SideMessage {
     /// A message for the core.
@@ -29,6 +34,17 @@ pub enum SideMessage {
         /// The sender's applied index at the time of the measurement.
         applied: Index,
     },
+    /// Stands in for the heartbeats of hibernating groups (C17). Travels in the group that is reserved for processes.
+    ProcessHeartbeat {
+        /// Number of groups that the sender leads.
+        leaderships: u64,
+        /// Number of `GroupStopped` messages sent to the receiver so far.
+        notices: u64,
+    },
+    /// A group has stopped in the sender. Travels in the same reserved group.
+    GroupStopped(GroupId),
+    /// A carrier with an unknown kind or an invalid payload, which the receiver skips.
+    Unknown,
 }
 
 /// A message about hibernation (C17) or leader priorities (C15).
@@ -57,9 +73,10 @@ pub enum Signal {
 /// A follower's claim to leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Standing {
-    pub(crate) priority: u8,
+    /// The follower's leader priority.
+    pub priority: u8,
     /// Time for which the follower should not be asked to lead.
-    pub(crate) wait: Duration,
+    pub wait: Duration,
 }
 
 /// A reading of a leader's clock. A later term supersedes an earlier one, whatever its time.
@@ -80,25 +97,103 @@ pub enum FreeSpace {
     Margin(u64),
 }
 
-/// A message between two processes (C17). It travels in a reserved group, and so never reaches a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessMessage {
-    /// Stands in for the heartbeats of hibernating groups.
-    Heartbeat {
-        /// Number of groups that the sender leads.
-        leaderships: u64,
-        /// Number of `GroupStopped` messages sent to the receiver so far.
-        notices: u64,
-    },
-    /// A group has stopped in the sender.
-    GroupStopped(GroupId),
-}
-
 impl SideMessage {
-    /// Encodes the message.
+    /// Encodes the message without knowing the receiver, so it prefers the fallback. See [`SideMessage::to_body_for`].
     pub fn to_body(self) -> Body {
+        self.to_fallback().unwrap_or_else(|| self.to_carrier())
+    }
+
+    /// Encodes the message for a peer, or returns `None` if that peer's version cannot receive it.
+    pub fn to_body_for(self, has_carrier: bool) -> Option<Body> {
+        if has_carrier { Some(self.to_carrier()) } else { self.to_fallback() }
+    }
+
+    /// Decodes a group's message, or returns `None` if `body` belongs to Raft or to command forwarding.
+    #[inline]
+    pub fn from_body(body: &Body) -> Option<SideMessage> {
+        match *body {
+            // Read requests are numbered from 1.
+            Body::ReadIndexResponse { nonce, sequence: 0, index } => {
+                Signal::from_fallback(nonce, index).map(SideMessage::Signal)
+            }
+            Body::Propose { ref commands, .. } if commands.is_empty() => Some(SideMessage::TimeRequest),
+            Body::ProposeResponse { nonce, sequence, ref outcomes } => match outcomes[..] {
+                // Forwarded commands are numbered from 1, too.
+                [Forwarded::Applied { index: Index::ZERO, ref reply }] if sequence == 0 => {
+                    Some(SideMessage::from_carrier(nonce, reply).unwrap_or(SideMessage::Unknown))
+                }
+                [] if nonce & DISK_REPORT == 0 => {
+                    let time = LogTime::from_millis(sequence);
+                    Some(SideMessage::ClockReading(ClockReading { term: Term(nonce), time }))
+                }
+                [] => {
+                    let free =
+                        if nonce & MARGIN == 0 { FreeSpace::Room(sequence) } else { FreeSpace::Margin(sequence) };
+                    Some(SideMessage::DiskReport { free, applied: Index(nonce & !(DISK_REPORT | MARGIN)) })
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Decodes a message in the group that is reserved for processes. Raft does not run there, so two fallbacks use its
+    /// values.
+    pub fn from_process_body(body: &Body) -> Option<SideMessage> {
+        match *body {
+            Body::Heartbeat { round, leader_commit } => {
+                Some(SideMessage::ProcessHeartbeat { leaderships: round, notices: leader_commit.0 })
+            }
+            Body::ReadIndex { nonce, .. } => Some(SideMessage::GroupStopped(GroupId(nonce))),
+            _ => SideMessage::from_body(body),
+        }
+    }
+
+    fn to_carrier(self) -> Body {
+        let (kind, fields): (u64, &[u64]) = match self {
+            SideMessage::Unknown => (0, &[]),
+            SideMessage::Signal(Signal::Sleep { round, commit }) => (1, &[round, commit.0]),
+            SideMessage::Signal(Signal::Asleep { round, standing }) => (2, &[round, standing.to_bits()]),
+            SideMessage::Signal(Signal::Seek) => (3, &[]),
+            SideMessage::Signal(Signal::Standing(standing)) => (4, &[standing.to_bits()]),
+            SideMessage::ClockReading(ClockReading { term, time }) => (5, &[term.0, time.as_millis()]),
+            SideMessage::TimeRequest => (6, &[]),
+            SideMessage::DiskReport { free: FreeSpace::Room(bytes), applied } => (7, &[bytes, applied.0]),
+            SideMessage::DiskReport { free: FreeSpace::Margin(bytes), applied } => (8, &[bytes, applied.0]),
+            SideMessage::ProcessHeartbeat { leaderships, notices } => (9, &[leaderships, notices]),
+            SideMessage::GroupStopped(group) => (10, &[group.0]),
+        };
+        let reply = fields.iter().flat_map(|field| field.to_le_bytes()).collect();
+        Body::ProposeResponse {
+            nonce: kind,
+            sequence: 0,
+            outcomes: vec![Forwarded::Applied { index: Index::ZERO, reply }],
+        }
+    }
+
+    /// Ignores the payload after the known fields, so that a kind can gain more.
+    fn from_carrier(kind: u64, mut payload: &[u8]) -> Option<SideMessage> {
+        let mut next = || payload.try_get_u64_le().ok();
+        let index = |number| Some(Index(number)).filter(|index| *index <= Index::MAX);
+        let term = |number| Some(Term(number)).filter(|term| *term <= Term::MAX);
+        Some(match kind {
+            1 => SideMessage::Signal(Signal::Sleep { round: next()?, commit: index(next()?)? }),
+            2 => SideMessage::Signal(Signal::Asleep { round: next()?, standing: Standing::from_bits(next()?) }),
+            3 => SideMessage::Signal(Signal::Seek),
+            4 => SideMessage::Signal(Signal::Standing(Standing::from_bits(next()?))),
+            5 => SideMessage::ClockReading(ClockReading { term: term(next()?)?, time: LogTime::from_millis(next()?) }),
+            6 => SideMessage::TimeRequest,
+            7 => SideMessage::DiskReport { free: FreeSpace::Room(next()?), applied: index(next()?)? },
+            8 => SideMessage::DiskReport { free: FreeSpace::Margin(next()?), applied: index(next()?)? },
+            9 => SideMessage::ProcessHeartbeat { leaderships: next()?, notices: next()? },
+            10 => SideMessage::GroupStopped(GroupId(next()?)),
+            _ => return None,
+        })
+    }
+
+    fn to_fallback(self) -> Option<Body> {
         let without_outcomes = |nonce, sequence| Body::ProposeResponse { nonce, sequence, outcomes: Vec::new() };
-        match self {
+        Some(match self {
             SideMessage::Signal(signal) => signal.to_body(),
             SideMessage::ClockReading(ClockReading { term, time }) => without_outcomes(term.0, time.as_millis()),
             SideMessage::TimeRequest => Body::Propose { nonce: 0, sequence: 0, commands: Vec::new() },
@@ -106,32 +201,17 @@ impl SideMessage {
                 FreeSpace::Room(bytes) => without_outcomes(DISK_REPORT | applied.0, bytes),
                 FreeSpace::Margin(bytes) => without_outcomes(DISK_REPORT | MARGIN | applied.0, bytes),
             },
-        }
-    }
-
-    /// Decodes a message, or returns `None` if `body` belongs to Raft or to command forwarding.
-    #[inline]
-    pub fn from_body(body: &Body) -> Option<SideMessage> {
-        match *body {
-            // Read requests are numbered from 1.
-            Body::ReadIndexResponse { nonce, sequence: 0, index } => {
-                Signal::decode(nonce, index).map(SideMessage::Signal)
+            SideMessage::ProcessHeartbeat { leaderships, notices } => {
+                Body::Heartbeat { round: leaderships, leader_commit: Index(notices) }
             }
-            Body::Propose { ref commands, .. } if commands.is_empty() => Some(SideMessage::TimeRequest),
-            Body::ProposeResponse { nonce, sequence, ref outcomes } if outcomes.is_empty() => {
-                if nonce & DISK_REPORT == 0 {
-                    let time = LogTime::from_millis(sequence);
-                    return Some(SideMessage::ClockReading(ClockReading { term: Term(nonce), time }));
-                }
-                let free = if nonce & MARGIN == 0 { FreeSpace::Room(sequence) } else { FreeSpace::Margin(sequence) };
-                Some(SideMessage::DiskReport { free, applied: Index(nonce & !(DISK_REPORT | MARGIN)) })
-            }
-            _ => None,
-        }
+            SideMessage::GroupStopped(group) => Body::ReadIndex { nonce: group.0, sequence: 0 },
+            SideMessage::Unknown => return None,
+        })
     }
 }
 
 impl Signal {
+    /// Returns the fallback encoding.
     pub(crate) fn to_body(self) -> Body {
         let (kind, value, index) = match self {
             Signal::Sleep { round, commit } => (1, round, Some(commit)),
@@ -142,7 +222,7 @@ impl Signal {
         Body::ReadIndexResponse { nonce: value << 8 | kind, sequence: 0, index }
     }
 
-    fn decode(nonce: u64, index: Option<Index>) -> Option<Signal> {
+    fn from_fallback(nonce: u64, index: Option<Index>) -> Option<Signal> {
         let value = nonce >> 8;
         match (nonce & 0xff, index) {
             (1, Some(commit)) if commit <= Index::MAX => Some(Signal::Sleep { round: value, commit }),
@@ -161,39 +241,15 @@ impl Standing {
     }
 
     fn from_bits(bits: u64) -> Standing {
-        Standing { priority: bits as u8, wait: Duration::from_millis(bits >> 8) }
-    }
-}
-
-impl ProcessMessage {
-    /// Encodes the message.
-    pub fn to_body(self) -> Body {
-        match self {
-            ProcessMessage::Heartbeat { leaderships, notices } => {
-                Body::Heartbeat { round: leaderships, leader_commit: Index(notices) }
-            }
-            ProcessMessage::GroupStopped(group) => Body::ReadIndex { nonce: group.0, sequence: 0 },
-        }
-    }
-
-    /// Decodes a message from the reserved group, or returns `None` if it is unknown.
-    pub fn from_body(body: &Body) -> Option<ProcessMessage> {
-        match *body {
-            Body::Heartbeat { round, leader_commit } => {
-                Some(ProcessMessage::Heartbeat { leaderships: round, notices: leader_commit.0 })
-            }
-            Body::ReadIndex { nonce, .. } => Some(ProcessMessage::GroupStopped(GroupId(nonce))),
-            _ => None,
-        }
+        Standing { priority: bits as u8, wait: Duration::from_millis(u64::from((bits >> 8) as u32)) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use alloc::vec;
+    use bytes::Bytes;
 
     use super::*;
-    use crate::Forwarded;
 
     fn read_response(nonce: u64, index: Option<u64>) -> Body {
         Body::ReadIndexResponse { nonce, sequence: 0, index: index.map(Index) }
@@ -203,8 +259,14 @@ mod tests {
         Body::ProposeResponse { nonce, sequence, outcomes: Vec::new() }
     }
 
+    fn carrier(kind: u64, fields: &[u64]) -> Body {
+        let reply = fields.iter().flat_map(|field| field.to_le_bytes()).collect();
+        let outcomes = vec![Forwarded::Applied { index: Index::ZERO, reply }];
+        Body::ProposeResponse { nonce: kind, sequence: 0, outcomes }
+    }
+
     /// Returns one message of each kind.
-    fn each_kind(position: u64, amount: u64) -> [SideMessage; 8] {
+    fn each_kind(position: u64, amount: u64) -> [SideMessage; 10] {
         let standing = Standing { priority: 7, wait: Duration::from_millis(2) };
         [
             SideMessage::Signal(Signal::Sleep { round: 5, commit: Index(position) }),
@@ -215,6 +277,8 @@ mod tests {
             SideMessage::TimeRequest,
             SideMessage::DiskReport { free: FreeSpace::Room(amount), applied: Index(position) },
             SideMessage::DiskReport { free: FreeSpace::Margin(amount), applied: Index(position) },
+            SideMessage::ProcessHeartbeat { leaderships: amount, notices: position },
+            SideMessage::GroupStopped(GroupId(amount)),
         ]
     }
 
@@ -229,37 +293,81 @@ mod tests {
             Body::Propose { nonce: 0, sequence: 0, commands: Vec::new() },
             propose_response(0x8000_0000_0000_0009, 100),
             propose_response(0xc000_0000_0000_0009, 100),
+            Body::Heartbeat { round: 100, leader_commit: Index(9) },
+            Body::ReadIndex { nonce: 100, sequence: 0 },
         ];
         assert_eq!(each_kind(9, 100).map(SideMessage::to_body), released);
+        assert_eq!(each_kind(9, 100).map(|message| message.to_body_for(false)), released.map(Some));
+    }
 
-        for (message, body) in [
-            (
-                ProcessMessage::Heartbeat { leaderships: 3, notices: 4 },
-                Body::Heartbeat { round: 3, leader_commit: Index(4) },
-            ),
-            (ProcessMessage::GroupStopped(GroupId(7)), Body::ReadIndex { nonce: 7, sequence: 0 }),
-        ] {
-            assert_eq!(message.to_body(), body);
-            assert_eq!(ProcessMessage::from_body(&body), Some(message));
-        }
+    #[test]
+    fn c26_carriers_keep_their_kinds_and_fields() {
+        let carriers = [
+            carrier(1, &[5, 9]),
+            carrier(2, &[5, 0x0207]),
+            carrier(3, &[]),
+            carrier(4, &[0x0207]),
+            carrier(5, &[9, 100]),
+            carrier(6, &[]),
+            carrier(7, &[100, 9]),
+            carrier(8, &[100, 9]),
+            carrier(9, &[100, 9]),
+            carrier(10, &[100]),
+        ];
+        assert_eq!(each_kind(9, 100).map(|message| message.to_body_for(true)), carriers.map(Some));
     }
 
     #[test]
     fn no_two_encodings_overlap() {
         for position in [0, 1, Term::MAX.0, Index::MAX.0] {
             for message in [0, 1, u64::MAX].into_iter().flat_map(|amount| each_kind(position, amount)) {
-                assert_eq!(SideMessage::from_body(&message.to_body()), Some(message));
+                let is_for_process =
+                    matches!(message, SideMessage::ProcessHeartbeat { .. } | SideMessage::GroupStopped(_));
+                let decode = if is_for_process { SideMessage::from_process_body } else { SideMessage::from_body };
+                assert_eq!(decode(&message.to_body()), Some(message));
+                assert_eq!(decode(&message.to_carrier()), Some(message));
             }
         }
+        let applied = |index| vec![Forwarded::Applied { index: Index(index), reply: Bytes::new() }];
         for nonce in [0, 1, 2, 3, 4, DISK_REPORT, u64::MAX] {
             for body in [
+                Body::Heartbeat { round: nonce, leader_commit: Index(1) },
+                Body::ReadIndex { nonce, sequence: 1 },
                 Body::ReadIndexResponse { nonce, sequence: 1, index: None },
                 Body::ReadIndexResponse { nonce, sequence: 1, index: Some(Index(1)) },
-                Body::Propose { nonce, sequence: 0, commands: vec![bytes::Bytes::new()] },
+                Body::Propose { nonce, sequence: 0, commands: vec![Bytes::new()] },
                 Body::ProposeResponse { nonce, sequence: 0, outcomes: vec![Forwarded::Busy] },
+                Body::ProposeResponse { nonce, sequence: 0, outcomes: applied(1) },
+                // The disk reserve has rejected the first forwarded command.
+                Body::ProposeResponse { nonce, sequence: 1, outcomes: applied(0) },
             ] {
                 assert_eq!(SideMessage::from_body(&body), None, "{body:?}");
             }
         }
+    }
+
+    #[test]
+    fn unknown_kinds_and_invalid_payloads_are_skipped() {
+        for body in [
+            carrier(0, &[]),
+            carrier(u64::MAX, &[1, 2]),
+            carrier(1, &[5]),
+            carrier(1, &[5, u64::MAX]),
+            carrier(5, &[u64::MAX, 1]),
+            carrier(7, &[1, u64::MAX]),
+        ] {
+            assert_eq!(SideMessage::from_body(&body), Some(SideMessage::Unknown), "{body:?}");
+        }
+    }
+
+    #[test]
+    fn later_fields_are_ignored() {
+        assert_eq!(SideMessage::from_body(&carrier(10, &[7, 8])), Some(SideMessage::GroupStopped(GroupId(7))));
+    }
+
+    #[test]
+    fn c26_message_without_a_fallback_is_not_sent_to_an_older_peer() {
+        assert_eq!(SideMessage::Unknown.to_body(), carrier(0, &[]));
+        assert_eq!(SideMessage::Unknown.to_body_for(false), None);
     }
 }

@@ -15,6 +15,7 @@ mod level;
 mod oracle;
 mod peers;
 mod questions;
+mod side_messages;
 mod source;
 mod store_messages;
 mod stores;
@@ -39,6 +40,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "core_entries", body: consensus::entries, seeds: consensus::entries_seeds },
     Target { name: "core_hostile", body: cluster::hostile, seeds: cluster::hostile_seeds },
     Target { name: "core_membership", body: consensus::membership, seeds: consensus::membership_seeds },
+    Target { name: "core_side_messages", body: side_messages::carrier, seeds: side_messages::seeds },
     Target { name: "datagrams", body: coracle_transport::datagram::fuzzing::datagrams, seeds: peers::datagram_seeds },
     Target { name: "etcd_requests", body: etcd::requests, seeds: etcd::seeds },
     Target { name: "file_log", body: files::log, seeds: files::log_seeds },

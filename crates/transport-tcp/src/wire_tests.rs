@@ -1,6 +1,9 @@
+use std::{collections::BTreeSet, time::Duration};
+
 use coracle_core::{
     AppendResult, Base, Body, ClusterId, Entry, EntryBatch, Forwarded, GroupId, Incarnation, Index, InstallSnapshot,
-    Membership, Message, NodeId, SnapshotMeta, Term,
+    LogTime, Membership, Message, NodeId, SnapshotMeta, Term,
+    internal::{ClockReading, FreeSpace, SideMessage, Signal, Standing},
 };
 use coracle_transport::{
     GroupHello, Hello, Introduction,
@@ -26,7 +29,8 @@ fn meta() -> SnapshotMeta {
     }
 }
 
-/// Returns a message of each kind with its encoded body. Changing these bytes requires a new protocol version.
+/// Returns a message of each kind with the body that version 0.1.3 sends. Changing these bytes requires a new protocol
+/// version.
 fn golden() -> Vec<(Body, &'static str)> {
     let run = EntryBatch::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
     let index = Index(5);
@@ -124,6 +128,42 @@ fn golden() -> Vec<(Body, &'static str)> {
     ]
 }
 
+/// Returns each side message with the body that version 0.1.3 sends, and last a carrier.
+fn golden_side_messages() -> Vec<(Body, &'static str)> {
+    let standing = Standing { priority: 7, wait: Duration::from_millis(2) };
+    let reading = ClockReading { term: Term(9), time: LogTime::from_millis(100) };
+    let fallbacks = [
+        (
+            SideMessage::Signal(Signal::Sleep { round: 5, commit: Index(9) }),
+            "81b152656164496e646578526573706f6e736593cd05010009",
+        ),
+        (
+            SideMessage::Signal(Signal::Asleep { round: 5, standing }),
+            "81b152656164496e646578526573706f6e736593ce000207020005",
+        ),
+        (SideMessage::Signal(Signal::Seek), "81b152656164496e646578526573706f6e7365930300c0"),
+        (SideMessage::Signal(Signal::Standing(standing)), "81b152656164496e646578526573706f6e736593ce0002070400c0"),
+        (SideMessage::ClockReading(reading), "81af50726f706f7365526573706f6e736593096490"),
+        (SideMessage::TimeRequest, "81a750726f706f736593000090"),
+        (
+            SideMessage::DiskReport { free: FreeSpace::Room(100), applied: Index(9) },
+            "81af50726f706f7365526573706f6e736593cf80000000000000096490",
+        ),
+        (
+            SideMessage::DiskReport { free: FreeSpace::Margin(100), applied: Index(9) },
+            "81af50726f706f7365526573706f6e736593cfc0000000000000096490",
+        ),
+        (SideMessage::ProcessHeartbeat { leaderships: 3, notices: 4 }, "81a9486561727462656174920304"),
+        (SideMessage::GroupStopped(GroupId(7)), "81a952656164496e646578920700"),
+    ];
+    let mut all: Vec<_> = fallbacks.map(|(message, bytes)| (message.to_body_for(false).unwrap(), bytes)).into();
+    all.push((
+        SideMessage::GroupStopped(GroupId(7)).to_body_for(true).unwrap(),
+        "81af50726f706f7365526573706f6e7365930a009181a74170706c6965649200c4080700000000000000",
+    ));
+    all
+}
+
 fn frame(body: Body) -> Frame {
     Frame { group: GroupId(1), message: Message { from: NodeId(2), to: NodeId(3), term: Term(3), body } }
 }
@@ -147,13 +187,22 @@ fn encoded(frame: &Frame) -> Vec<u8> {
 
 #[test]
 fn frames_have_their_golden_bytes() {
-    for (body, expected) in golden() {
+    let mut seen = BTreeSet::new();
+    for (body, expected) in golden().into_iter().chain(golden_side_messages()) {
+        assert!(seen.insert(expected), "another message has the bytes of {body:?}");
         let frame = frame(body);
         let bytes = encoded(&frame);
         // Length and kind, then (group, (from, to, term, body)).
         let whole = format!("{:08x}00920194020303{expected}", bytes.len() - LENGTH_LEN);
         assert_eq!(hex::encode(&bytes), whole, "{:?}", frame.message.body);
         assert_eq!(decode_frame(&bytes[LENGTH_LEN + 1..]).unwrap(), frame);
+    }
+}
+
+#[test]
+fn no_raft_message_is_taken_for_a_side_message() {
+    for (body, _) in golden() {
+        assert_eq!(SideMessage::from_body(&body), None, "{body:?}");
     }
 }
 

@@ -12,8 +12,8 @@ use std::{
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 
 use crate::{
-    Address, Fault, Frame, GroupHello, Hello, Host, Impossible, Introduction, PROTOCOL_VERSION, Peer, Refusal,
-    check_message,
+    Address, Fault, Features, Frame, GroupHello, Hello, Host, Impossible, Introduction, PROTOCOL_VERSION, Peer,
+    Refusal, check_message,
 };
 
 /// The nodes that a process hosts, as listed in its [`Hello`].
@@ -67,9 +67,7 @@ pub fn check_introduction(host: &dyn Host, introduction: &Introduction) -> Resul
 /// Properties that all groups in a remote process share.
 #[derive(Clone)]
 pub(crate) struct Process {
-    /// The highest cluster format that the process supports.
-    pub(crate) format_max: u32,
-    pub(crate) format_hold: Option<u32>,
+    pub(crate) features: Features,
     pub(crate) boot_nonce: u64,
     /// The addresses that the process announces.
     pub(crate) addresses: Vec<Address>,
@@ -77,12 +75,7 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn new(hello: &Hello, addresses: &[Address]) -> Process {
-        Process {
-            format_max: hello.format_max(),
-            format_hold: hello.format_hold(),
-            boot_nonce: hello.boot_nonce,
-            addresses: addresses.to_vec(),
-        }
+        Process { features: hello.into(), boot_nonce: hello.boot_nonce, addresses: addresses.to_vec() }
     }
 }
 
@@ -106,7 +99,7 @@ fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<()
 pub(crate) fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), Refusal> {
     host.admit(theirs)?;
     host.admit_process(theirs, process.boot_nonce, &process.addresses)?;
-    host.admit_format_with_hold(theirs, process.format_max, process.format_hold)
+    host.admit_features(theirs, process.features)
 }
 
 /// Validates a message whose sender's previous message was in `term`, and updates `term`.

@@ -9,10 +9,11 @@ use crate::{Address, Host};
 /// that a node never installs a snapshot that it cannot read.
 pub const PROTOCOL_VERSION: u32 = 3;
 
+const CARRIER: u64 = 1 << 37;
 const HOLD_SHIFT: u32 = 48;
 const HOLD_BITS: u64 = u64::MAX << HOLD_SHIFT;
 /// The bits in [`Hello::features`] that a host sets.
-pub(crate) const HOST_BITS: u64 = HOLD_BITS | u32::MAX as u64;
+pub(crate) const HOST_BITS: u64 = HOLD_BITS | CARRIER | u32::MAX as u64;
 
 /// The first message that a process sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +21,7 @@ pub struct Hello {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The highest cluster format that the process supports, in the lower 32 bits: read it with [`Hello::format_max`].
-    /// The upper 16 bits carry [`Hello::format_hold`].
+    /// The upper 16 bits carry [`Hello::format_hold`], and bit 37 [`Features::has_carrier`].
     /// A host leaves the other bits 0; [`session`](crate::session) uses them to negotiate its features.
     pub features: u64,
     /// A random number generated at each process start.
@@ -45,6 +46,32 @@ impl Hello {
     pub fn with_format_hold(self, hold: Option<u32>) -> Hello {
         let hold = u16::try_from(hold.unwrap_or(0)).unwrap_or(u16::MAX);
         Hello { features: (self.features & !HOLD_BITS) | (u64::from(hold) << HOLD_SHIFT), ..self }
+    }
+
+    /// Sets [`Features::has_carrier`].
+    #[must_use]
+    pub fn with_carrier(self) -> Hello {
+        Hello { features: self.features | CARRIER, ..self }
+    }
+}
+
+/// The features that a process's host announces in its [`Hello`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Features {
+    /// The highest cluster format that the process supports.
+    pub format_max: u32,
+    /// The cluster format beyond which the process asks its groups not to switch, if any.
+    pub format_hold: Option<u32>,
+    /// Whether the process accepts the carrier for messages that are not part of Raft. It is an ordinary
+    /// [`Frame`](crate::Frame), so a transport needs no support for it.
+    pub has_carrier: bool,
+}
+
+impl From<&Hello> for Features {
+    fn from(hello: &Hello) -> Features {
+        let has_carrier = hello.features & CARRIER != 0;
+        Features { format_max: hello.format_max(), format_hold: hello.format_hold(), has_carrier }
     }
 }
 

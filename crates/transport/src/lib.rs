@@ -52,7 +52,7 @@ pub use address::{Address, AddressError, Route};
 pub use admission::{FrameError, Hosted, Inbound, check_hello, check_introduction};
 pub use fault::{Fault, FaultCounters, LogLimit};
 pub use frame::{Frame, Peer};
-pub use hello::{GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal};
+pub use hello::{Features, GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal};
 pub use message_check::{Impossible, check_message};
 #[doc(hidden)]
 pub use network::{Network, network};

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 
-use crate::{Address, Frame, GroupHello, Hello, Peer, Refusal};
+use crate::{Address, Features, Frame, GroupHello, Hello, Peer, Refusal};
 
 /// The process that a transport serves. It introduces itself, admits remote processes and receives their frames.
 /// A transport calls these methods from its own tasks, so they must not block.
@@ -69,14 +69,13 @@ pub trait Host: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Like [`admit_format`](Host::admit_format), and also passes the format that the process
-    /// [holds](Hello::format_hold). Transports call this method, so a host that wraps another must forward it.
+    /// Like [`admit_format`](Host::admit_format), with all the features that the process announces. Transports call
+    /// this method, so a host that wraps another must forward it.
     ///
     /// # Errors
-    /// As for `admit_format`. A hold is never a reason for a refusal.
-    fn admit_format_with_hold(&self, theirs: &GroupHello, format_max: u32, hold: Option<u32>) -> Result<(), Refusal> {
-        let _ = hold;
-        self.admit_format(theirs, format_max)
+    /// As for `admit_format`. No other feature is a reason for a refusal.
+    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
+        self.admit_format(theirs, features.format_max)
     }
 
     /// Returns a member's addresses, or none if the node is not a member or they are unknown. With TLS, the member's

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{Config, GroupId, Incarnation, Message, NodeId, Term, internal::ProcessMessage};
+use coracle_core::{Config, GroupId, Incarnation, Message, NodeId, Term, internal::SideMessage};
 use coracle_transport::{Address, Frame, GroupHello, Peer, Refusal, Transport};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::sleep};
@@ -60,6 +60,8 @@ struct Neighbor {
     /// `None` after `groups` has changed.
     timing: Option<Timing>,
     boot_nonce: Option<u64>,
+    /// Whether the process's latest hello announced the carrier for side messages.
+    has_carrier: bool,
     /// Time without a frame. It is counted in this process's ticks, so that a stall here does not look like a failure
     /// there.
     silence: Duration,
@@ -82,6 +84,7 @@ impl Neighbor {
             groups: BTreeMap::new(),
             timing: None,
             boot_nonce: None,
+            has_carrier: false,
             silence: Duration::ZERO,
             is_down: false,
             unannounced: Vec::new(),
@@ -174,16 +177,26 @@ impl Neighbors {
 
     /// Tells a peer that a group has stopped in this process. Its heartbeats no longer stand in for that replica.
     pub(crate) fn announce_stop(&self, transport: &dyn Transport, group: GroupId, to: NodeId) {
-        transport.send_urgent(self.frame(to, ProcessMessage::GroupStopped(group)));
+        self.send(transport, to, SideMessage::GroupStopped(group));
         // Count after sending, so that no heartbeat with the new count overtakes the notice.
         if let Some(neighbor) = self.processes.lock().get_mut(&to) {
             neighbor.notices_sent += 1;
         }
     }
 
-    fn frame(&self, to: NodeId, message: ProcessMessage) -> Frame {
-        let body = message.to_body();
-        Frame { group: PROCESS_GROUP, message: Message { from: self.own.node, to, term: Term(1), body } }
+    fn send(&self, transport: &dyn Transport, to: NodeId, message: SideMessage) {
+        let has_carrier = self.processes.lock().get(&to).is_some_and(|neighbor| neighbor.has_carrier);
+        if let Some(body) = message.to_body_for(has_carrier) {
+            let message = Message { from: self.own.node, to, term: Term(1), body };
+            transport.send_urgent(Frame { group: PROCESS_GROUP, message });
+        }
+    }
+
+    /// Records whether a process has announced the carrier for side messages.
+    pub(crate) fn set_carrier(&self, id: NodeId, has_carrier: bool) {
+        if let Some(neighbor) = self.processes.lock().get_mut(&id) {
+            neighbor.has_carrier = has_carrier;
+        }
     }
 
     /// Records a frame from any group as a sign of life. Under load, it may arrive long before the next process
@@ -198,16 +211,16 @@ impl Neighbors {
     pub(crate) fn receive(&self, message: &Message) {
         let mut processes = self.processes.lock();
         let Some(neighbor) = processes.get_mut(&message.from) else { return };
-        match ProcessMessage::from_body(&message.body) {
-            Some(ProcessMessage::Heartbeat { leaderships, notices }) => {
+        match SideMessage::from_process_body(&message.body) {
+            Some(SideMessage::ProcessHeartbeat { leaderships, notices }) => {
                 neighbor.check_notices(notices);
                 neighbor.leaderships = u32::try_from(leaderships).ok().map(|led| led as usize);
             }
-            Some(ProcessMessage::GroupStopped(group)) => {
+            Some(SideMessage::GroupStopped(group)) => {
                 neighbor.notices_received.iter_mut().for_each(|(_, received)| *received = received.saturating_add(1));
                 neighbor.tell(group, true);
             }
-            None => {}
+            _ => {}
         }
     }
 
@@ -273,7 +286,7 @@ impl Neighbors {
             }
             let leaderships = self.leaderships.load(Ordering::Relaxed) as u64;
             for (id, notices) in watched.into_iter().filter(|_| may_send()) {
-                transport.send_urgent(self.frame(id, ProcessMessage::Heartbeat { leaderships, notices }));
+                self.send(transport, id, SideMessage::ProcessHeartbeat { leaderships, notices });
             }
             elapsed = next.unwrap_or_default();
             match next {
@@ -337,15 +350,20 @@ mod tests {
 
     #[tokio::test]
     async fn c17_a_lost_notice_of_a_stopped_group_wakes_all_groups() {
-        let (neighbors, inbox) = sharing(3);
-        let receive = |body| neighbors.receive(&Message { from: PEER, to: NodeId(1), term: Term(1), body });
-        let heartbeat = |notices| receive(ProcessMessage::Heartbeat { leaderships: 0, notices }.to_body());
-        heartbeat(4);
-        receive(ProcessMessage::GroupStopped(GroupId(1)).to_body());
-        [4, 5, 0].into_iter().for_each(heartbeat);
-        assert_eq!(told(&inbox), (1, 0), "neither a late count nor a restart is a loss");
-        [1, 1].into_iter().for_each(heartbeat);
-        assert_eq!(told(&inbox), (3, 0));
+        for has_carrier in [false, true] {
+            let (neighbors, inbox) = sharing(3);
+            let receive = |message: SideMessage| {
+                let body = message.to_body_for(has_carrier).unwrap();
+                neighbors.receive(&Message { from: PEER, to: NodeId(1), term: Term(1), body });
+            };
+            let heartbeat = |notices| receive(SideMessage::ProcessHeartbeat { leaderships: 0, notices });
+            heartbeat(4);
+            receive(SideMessage::GroupStopped(GroupId(1)));
+            [4, 5, 0].into_iter().for_each(heartbeat);
+            assert_eq!(told(&inbox), (1, 0), "neither a late count nor a restart is a loss");
+            [1, 1].into_iter().for_each(heartbeat);
+            assert_eq!(told(&inbox), (3, 0));
+        }
     }
 
     #[tokio::test]

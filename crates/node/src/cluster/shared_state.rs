@@ -94,6 +94,8 @@ struct State {
     format: u32,
     /// The cluster formats that each peer supports and holds, according to its latest handshake.
     peer_formats: BTreeMap<NodeId, FormatSupport>,
+    /// The peers whose latest hello announced the carrier for side messages.
+    with_carrier: BTreeSet<NodeId>,
     /// The candidate that this node voted for in the current term.
     vote: Option<NodeId>,
     /// The replica's status, once it is running.
@@ -163,6 +165,7 @@ impl SharedNodeState {
         self.moves.update(&peers);
         let mut state = self.state.lock();
         state.peer_formats.retain(|id, _| peers.contains_key(id));
+        state.with_carrier.retain(|id| peers.contains_key(id));
         state.peers = Some(peers);
     }
 
@@ -190,6 +193,20 @@ impl SharedNodeState {
             tracing::warn!(peer = %theirs.node, format, in_force, "rejected a peer that does not support the cluster format; upgrade that peer");
         }
         Err(Refusal::unsupported_format(in_force, format))
+    }
+
+    /// Records whether a peer has announced the carrier for side messages.
+    pub(crate) fn set_carrier(&self, node: NodeId, has_carrier: bool) {
+        let mut state = self.state.lock();
+        if has_carrier && state.peers.as_ref().is_some_and(|peers| peers.contains_key(&node)) {
+            state.with_carrier.insert(node);
+        } else {
+            state.with_carrier.remove(&node);
+        }
+    }
+
+    pub(crate) fn has_carrier(&self, node: NodeId) -> bool {
+        self.state.lock().with_carrier.contains(&node)
     }
 
     /// Returns the record of a node that may connect to this one.

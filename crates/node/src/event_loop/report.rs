@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem};
 
-use coracle_core::{Body, Event, Message, NodeId, NodeRecord, Role, Status, Term, Time};
+use coracle_core::{Body, Event, Message, NodeId, NodeRecord, Role, Status, Term, Time, internal::SideMessage};
 use coracle_transport::{Frame, Sent};
 
 use crate::{
@@ -119,11 +119,17 @@ impl EventLoop {
 
     /// Sends a message, and records it for statistics and observers.
     #[inline]
-    pub(crate) fn send(&mut self, now: Time, message: Message) {
+    pub(crate) fn send(&mut self, now: Time, mut message: Message) {
         let to = message.to;
+        let is_urgent = message.body.is_urgent();
+        // The replica does not know its peers' versions.
+        if let Some(side) = SideMessage::from_body(&message.body) {
+            let Some(body) = side.to_body_for(self.state.has_carrier(to)) else { return };
+            message.body = body;
+        }
         let summary = self.note_sent(now, &message);
         let frame = Frame { group: self.state.group(), message };
-        let sent = match frame.message.body.is_urgent() {
+        let sent = match is_urgent {
             _ if self.is_silent => Sent::Unreachable,
             true => self.transport.send_urgent(frame),
             false => self.transport.send(frame),

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId};
-use coracle_transport::{Address, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
+use coracle_transport::{Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
@@ -191,6 +191,21 @@ impl GroupHost {
         self.neighbors.as_deref().filter(|_| group == PROCESS_GROUP)
     }
 
+    /// Admits a process by its cluster formats, and records how side messages reach it.
+    fn admit_version(&self, theirs: &GroupHello, formats: FormatSupport, has_carrier: bool) -> Result<(), Refusal> {
+        if let Some(neighbors) = self.process_group(theirs.group) {
+            neighbors.set_carrier(theirs.node, has_carrier);
+            return Ok(());
+        }
+        let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
+        if hosted.state.admit_format(theirs, formats)? {
+            hosted.inbox.push_control(Control::PeerFormatChanged);
+        }
+        hosted.state.set_carrier(theirs.node, has_carrier);
+        hosted.state.peer_connected(theirs.node);
+        Ok(())
+    }
+
     fn hear(&self, frame: Option<&Frame>) {
         if let (Some(neighbors), Some(frame)) = (&self.neighbors, frame) {
             neighbors.hear(frame.message.from);
@@ -278,6 +293,7 @@ impl Host for GroupHost {
         let groups = groups.iter().map(|hosted| hosted.state.hello()).chain(process).collect();
         Hello { version: PROTOCOL_VERSION, features: u64::from(format_max), boot_nonce: self.boot_nonce, groups }
             .with_format_hold(hold)
+            .with_carrier()
     }
 
     fn advertised(&self) -> Vec<Address> {
@@ -318,19 +334,12 @@ impl Host for GroupHost {
     }
 
     fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        self.admit_format_with_hold(theirs, format_max, None)
+        self.admit_version(theirs, FormatSupport { max: format_max, hold: None }, false)
     }
 
-    fn admit_format_with_hold(&self, theirs: &GroupHello, format_max: u32, hold: Option<u32>) -> Result<(), Refusal> {
-        if self.process_group(theirs.group).is_some() {
-            return Ok(());
-        }
-        let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
-        if hosted.state.admit_format(theirs, FormatSupport { max: format_max, hold })? {
-            hosted.inbox.push_control(Control::PeerFormatChanged);
-        }
-        hosted.state.peer_connected(theirs.node);
-        Ok(())
+    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
+        let formats = FormatSupport { max: features.format_max, hold: features.format_hold };
+        self.admit_version(theirs, formats, features.has_carrier)
     }
 
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use coracle_core::{AppendResult, Body, EntryBatch, Forwarded, Index, Message, NodeId, NodeRecord, Role, Term};
+use coracle_core::{
+    AppendResult, Body, EntryBatch, Forwarded, Index, Message, NodeId, NodeRecord, Role, Term, internal::SideMessage,
+};
 
 use crate::{error::StopReason, observe::event::NodeEvent};
 
@@ -143,6 +145,7 @@ impl MessageSummary {
     pub(crate) fn new(peer: NodeId, message: &Message) -> MessageSummary {
         let count = |runs: &[EntryBatch]| runs.iter().map(EntryBatch::len).sum::<usize>();
         let entries = match &message.body {
+            body if SideMessage::from_body(body).is_some() => 0,
             Body::AppendEntries { entries, .. } => count(entries),
             Body::FetchEntriesResponse { entries, .. } => count(entries),
             Body::Propose { commands, .. } => commands.len(),

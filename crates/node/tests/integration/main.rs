@@ -1,6 +1,7 @@
 //! Integration tests, in one binary: linking one is faster than linking one for each file.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod carrier;
 mod common;
 mod discover;
 mod disk;

@@ -44,6 +44,7 @@ pub struct Hello {
     /// The high 16 bits give the format at which the process holds its groups, or 0.
     /// Bit 32 is set if `groups` lists only some groups. Bits 33 and 34 then say why: 0 to request or confirm their
     /// admission, 1 if a `Refusal` follows for each, and 2 if they have to be announced again.
+    /// Bit 37 is set if the process accepts the carrier for messages that are not part of Raft.
     #[prost(uint64, tag = "2")]
     pub features: u64,
     /// A random number generated each time the process starts.

@@ -304,6 +304,7 @@ impl Replica {
                 SideMessage::TimeRequest => self.refresh_time(),
                 SideMessage::DiskReport { free, applied } => self.on_disk_report(from, term, free, applied),
                 SideMessage::Signal(_) => {}
+                SideMessage::ProcessHeartbeat { .. } | SideMessage::GroupStopped(_) | SideMessage::Unknown => return,
             }
             // The core handles signals, and learns the term from the others.
             return self.step_core(RaftInput::Message(message));

@@ -1,7 +1,10 @@
+use std::{collections::BTreeSet, time::Duration};
+
 use bytes::Bytes;
 use coracle_core::{
     AppendResult, Base, Body, ClusterId, Entry, EntryBatch, EntryKind, Forwarded, GroupId, Incarnation, Index,
-    InstallSnapshot, MemberRole, Membership, Message as CoreMessage, NodeId, NodeRecord, SnapshotMeta, Term,
+    InstallSnapshot, LogTime, MemberRole, Membership, Message as CoreMessage, NodeId, NodeRecord, SnapshotMeta, Term,
+    internal::{ClockReading, FreeSpace, SideMessage, Signal, Standing},
 };
 use coracle_transport::{Frame, GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal, session::Greeting};
 use proptest::{collection::vec, option, prelude::*};
@@ -34,14 +37,13 @@ fn hello() -> Hello {
     Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 4, groups: vec![group] }
 }
 
-/// Changing these bytes requires a new protocol version.
-#[test]
-fn frames_have_their_golden_bytes() {
+/// Returns Raft messages with the bodies that version 0.1.3 sends. Changing these requires a new protocol version.
+fn golden() -> Vec<(Body, &'static str)> {
     let index = Index(5);
     let run = EntryBatch::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
     let rejected = AppendResult::Rejected { prev_log_index: index, hint_index: Index(4), hint_term: Term(2) };
     let commands = vec![Bytes::from_static(b"xy")];
-    for (body, expected) in [
+    vec![
         (
             Body::AppendEntries {
                 prev_log_index: index,
@@ -66,10 +68,80 @@ fn frames_have_their_golden_bytes() {
         ),
         (Body::RequestVoteResponse { granted: true }, "9a01020801"),
         (Body::TimeoutNow, "a20100"),
-    ] {
+    ]
+}
+
+/// Returns the remaining kinds of Raft messages, like [`golden`].
+fn golden_rare() -> Vec<(Body, &'static str)> {
+    let index = Index(5);
+    let meta = SnapshotMeta {
+        content: 9,
+        last_included_index: index,
+        last_included_term: Term(2),
+        membership_index: Index(1),
+        membership: Membership::of_voters([NodeId(1)]),
+        size: 3,
+        checksum: 7,
+    };
+    let piece = InstallSnapshot { meta, offset: 2, data: Bytes::from_static(b"z") };
+    let base = Base { index: Index(4), term: Term(2), membership_index: Index(1), membership: None };
+    let applied = Forwarded::Applied { index, reply: Bytes::from_static(b"r") };
+    let outcomes = vec![applied, Forwarded::NotLeader, Forwarded::Busy, Forwarded::Unknown];
+    vec![
+        (Body::PreVote { next_term: Term(4), last_log_index: index, last_log_term: Term(3) }, "820106080410051803"),
+        (Body::PreVoteResponse { next_term: Term(4), granted: true }, "8a010408041001"),
+        (Body::RequestVote { last_log_index: index, last_log_term: Term(3), is_transfer: true }, "920106080510031801"),
+        (Body::ReadIndex { nonce: 300, sequence: 4 }, "5a0b092c010000000000001004"),
+        (
+            Body::InstallSnapshot(Box::new(piece)),
+            "6a2c0a250909000000000000001005180220012a0d120b090100000000000000280130033d0700000010021a017a",
+        ),
+        (Body::InstallSnapshotResponse { content: 9, offset: 3, done: true }, "720d09090000000000000010031801"),
+        (Body::FetchEntries { first: Index(4), last: index, entry_term: Term(3) }, "aa0106080410051803"),
+        (
+            Body::FetchEntriesResponse { first: index, entries: Vec::new(), base: Some(Box::new(base)) },
+            "b201110805120501000000001a06080410021801",
+        ),
+        (
+            Body::ProposeResponse { nonce: 300, sequence: 4, outcomes },
+            "5220092c0100000000000010041a070a0508051201721a0212001a021a001a022200",
+        ),
+    ]
+}
+
+/// Returns each side message with the body that version 0.1.3 sends, and last a carrier.
+fn golden_side_messages() -> Vec<(Body, &'static str)> {
+    let standing = Standing { priority: 7, wait: Duration::from_millis(2) };
+    let reading = ClockReading { term: Term(9), time: LogTime::from_millis(100) };
+    let fallbacks = [
+        (SideMessage::Signal(Signal::Sleep { round: 5, commit: Index(9) }), "620b0901050000000000001809"),
+        (SideMessage::Signal(Signal::Asleep { round: 5, standing }), "620b0902070200000000001805"),
+        (SideMessage::Signal(Signal::Seek), "6209090300000000000000"),
+        (SideMessage::Signal(Signal::Standing(standing)), "6209090407020000000000"),
+        (SideMessage::ClockReading(reading), "520b0909000000000000001064"),
+        (SideMessage::TimeRequest, "4a00"),
+        (SideMessage::DiskReport { free: FreeSpace::Room(100), applied: Index(9) }, "520b0909000000000000801064"),
+        (SideMessage::DiskReport { free: FreeSpace::Margin(100), applied: Index(9) }, "520b0909000000000000c01064"),
+        (SideMessage::ProcessHeartbeat { leaderships: 3, notices: 4 }, "3a0408031004"),
+        (SideMessage::GroupStopped(GroupId(7)), "5a09090700000000000000"),
+    ];
+    let mut all: Vec<_> = fallbacks.map(|(message, bytes)| (message.to_body_for(false).unwrap(), bytes)).into();
+    all.push((
+        SideMessage::GroupStopped(GroupId(7)).to_body_for(true).unwrap(),
+        "5217090a000000000000001a0c0a0a12080700000000000000",
+    ));
+    all
+}
+
+#[test]
+fn frames_have_their_golden_bytes() {
+    let mut seen = BTreeSet::new();
+    for (body, expected) in [golden(), golden_rare(), golden_side_messages()].concat() {
         let head = "080111020000000000000019030000000000000020 03";
         let whole = format!("{head}{expected}").replace(' ', "");
         assert_eq!(hex::encode(encoded(frame(body.clone()))), whole, "{body:?}");
+        assert_eq!(decoded(&hex::decode(&whole).unwrap()), Some(frame(body.clone())));
+        assert!(seen.insert(whole), "another message has the bytes of {body:?}");
     }
 }
 

@@ -70,3 +70,41 @@ pub(super) fn sorted(groups: impl IntoIterator<Item = GroupId>) -> Vec<GroupId> 
     groups.dedup();
     groups
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use coracle_core::NodeId;
+
+    use super::*;
+    use crate::{Features, Frame, PROTOCOL_VERSION, Refusal};
+
+    struct Current;
+
+    impl Host for Current {
+        fn hello(&self) -> Hello {
+            let hello = Hello { version: PROTOCOL_VERSION, features: 16, boot_nonce: 1, groups: Vec::new() };
+            hello.with_format_hold(Some(15)).with_carrier()
+        }
+        fn hosts(&self, _: GroupId) -> Option<NodeId> {
+            None
+        }
+        fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+            Ok(())
+        }
+        fn receive(&self, _: Vec<Frame>) {}
+        fn unreachable(&self, _: GroupId, _: NodeId) {}
+        fn answer(&self, question: Bytes) -> Bytes {
+            question
+        }
+    }
+
+    #[test]
+    fn every_topic_keeps_the_hosts_features() {
+        let expected = Features { format_max: 16, format_hold: Some(15), has_carrier: true };
+        for topic in [Topic::All, Topic::Admission, Topic::Refusals, Topic::Changes] {
+            let Greeting::Hello(sent) = topic.greeting(&Current, Current.hello()) else { panic!("expected a hello") };
+            assert_eq!((Topic::of(&sent.hello), Features::from(&sent.hello)), (topic, expected));
+        }
+    }
+}

@@ -9,7 +9,7 @@ use super::{
     announcement::{GROUPS_MAX, Topic, sorted},
 };
 use crate::{
-    Frame, FrameError, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal,
+    Features, Frame, FrameError, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal,
     admission::{Process, admit, check_term_and_message},
 };
 
@@ -35,8 +35,7 @@ pub(super) struct Senders {
 
 struct Sender {
     theirs: GroupHello,
-    format_max: u32,
-    format_hold: Option<u32>,
+    features: Features,
     /// The local replica that admitted the sender, and what the other process knows about it.
     replica: (NodeId, u64),
     incarnation: Incarnation,
@@ -94,11 +93,9 @@ impl Senders {
             match checked {
                 Ok((replica, ours)) => {
                     let GroupHello { incarnation, cluster, .. } = ours;
-                    let Process { format_max, format_hold, .. } = self.process;
                     let sender = Sender {
                         theirs: theirs.clone(),
-                        format_max,
-                        format_hold,
+                        features: self.process.features,
                         replica,
                         incarnation,
                         cluster,
@@ -179,7 +176,7 @@ impl Sender {
         let is_same = (replica.0, ours.incarnation) == (self.replica.0, self.incarnation)
             && (self.cluster.is_none() || self.cluster == ours.cluster);
         (self.replica, self.cluster) = (replica, ours.cluster);
-        let announced = Process { format_max: self.format_max, format_hold: self.format_hold, ..process.clone() };
+        let announced = Process { features: self.features, ..process.clone() };
         is_same && admit(host, &self.theirs, &announced).is_ok()
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 
 use super::{PeerCertificate, names_fit};
-use crate::{Address, Frame, GroupHello, Hello, Host, Refusal};
+use crate::{Address, Features, Frame, GroupHello, Hello, Host, Refusal};
 
 /// A [`Host`] wrapper for one remote process. It admits a member only if the process's certificate is valid for a host
 /// in that member's addresses.
@@ -69,8 +69,8 @@ impl Host for Certified {
         self.host.admit_format(theirs, format_max)
     }
 
-    fn admit_format_with_hold(&self, theirs: &GroupHello, format_max: u32, hold: Option<u32>) -> Result<(), Refusal> {
-        self.host.admit_format_with_hold(theirs, format_max, hold)
+    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
+        self.host.admit_features(theirs, features)
     }
 
     fn receive(&self, frames: Vec<Frame>) {

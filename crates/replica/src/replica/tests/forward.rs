@@ -178,3 +178,16 @@ fn h50_command_of_a_deposed_leader_is_not_forwarded_to_the_next() {
         assert_eq!(cluster.list(old).len(), times);
     }
 }
+
+#[test]
+fn c26_carrier_of_an_unknown_kind_changes_nothing() {
+    let mut cluster = Cluster::new(3, true, 1, defaults);
+    let leader = cluster.elect();
+    let from = cluster.other_than(leader);
+    let term = cluster.replica(leader).raft().term();
+    let outcomes = vec![Forwarded::Applied { index: Index::ZERO, reply: Bytes::from_static(b"from a later version") }];
+    let body = Body::ProposeResponse { nonce: 1000, sequence: 0, outcomes };
+    cluster.input(leader, Input::Message(Message { from, to: leader, term: term.next(), body }));
+    cluster.run_for(SECOND);
+    assert_eq!((cluster.leader(), cluster.replica(leader).raft().term()), (Some(leader), term));
+}
