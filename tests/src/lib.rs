@@ -20,11 +20,9 @@ pub mod load;
 pub mod network;
 pub mod node;
 pub mod peer;
-pub mod ports;
 pub mod power;
 pub mod program;
 pub mod prometheus;
-pub mod proxy;
 pub mod recorder;
 pub mod redis;
 pub mod release;
@@ -35,5 +33,6 @@ pub mod state;
 pub mod tools;
 pub mod trace;
 
+pub use coracle_test_kit::{ports, process, proxy};
 pub use coracle_test_scope as scope;
 pub use coracle_wait as wait;

@@ -1,17 +1,18 @@
 //! Process of `coracle serve`.
 
 use std::{
-    fs::{self, OpenOptions},
+    fs,
     os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus},
     time::Duration,
 };
 
 use crate::{
     binary::binary,
-    ports, tools,
-    wait::{eventually, wait_until},
+    ports,
+    process::{Process, tail},
+    wait::eventually,
 };
 
 /// Heartbeat interval of nodes under test.
@@ -55,16 +56,10 @@ pub struct Node {
     /// End of the node's address, which selects TLS and gRPC.
     address_suffix: &'static str,
     log: PathBuf,
-    /// Length of the log when the process was started.
-    log_start: usize,
+    /// Current process, or the last one if none runs.
     process: Option<Process>,
-}
-
-#[derive(Debug)]
-struct Process {
-    child: Child,
-    /// The node shuts down when this closes, and so also when the test process is killed.
-    _stdin: Option<ChildStdin>,
+    /// Whether the process was started, and its exit has not been reported.
+    is_running: bool,
 }
 
 /// Reason for which a node did not become ready.
@@ -96,8 +91,8 @@ impl Node {
             host: "/ip4/127.0.0.1".to_owned(),
             address_suffix: "",
             log: folder.join(format!("{name}.log")),
-            log_start: 0,
             process: None,
+            is_running: false,
         }
     }
 
@@ -195,19 +190,15 @@ impl Node {
     }
 
     fn spawn(&mut self, mut command: Command) {
-        assert!(self.process.is_none(), "{} already runs", self.name);
-        self.log_start = self.log().len();
-        let log = OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
-        let mut child = command
-            .envs(self.variables.iter().cloned())
-            .arg("--exit-with-stdin")
-            .stdin(Stdio::piped())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let stdin = child.stdin.take();
-        self.process = Some(Process { child, _stdin: stdin });
+        assert!(!self.is_running, "{} already runs", self.name);
+        command.envs(self.variables.iter().cloned()).arg("--exit-with-stdin");
+        self.process = Some(Process::start(&mut command, &self.log).unwrap());
+        self.is_running = true;
+    }
+
+    #[track_caller]
+    fn running(&self) -> &Process {
+        self.process.as_ref().filter(|_| self.is_running).expect("the node does not run")
     }
 
     /// Waits until the node prints that it is ready.
@@ -227,7 +218,7 @@ impl Node {
             return Some(Ok(()));
         }
         let status = self.exit_status()?;
-        let is_port_taken = self.log_since_start().contains("in use (os error");
+        let is_port_taken = self.process.as_ref().is_some_and(Process::is_port_taken);
         Some(Err(if is_port_taken { NotReady::PortTaken } else { NotReady::Exited(status) }))
     }
 
@@ -244,13 +235,13 @@ impl Node {
 
     /// Returns whether the process runs.
     pub fn is_running(&self) -> bool {
-        self.process.is_some()
+        self.is_running
     }
 
     /// Returns the exit status, if the process has ended since the last call.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        let status = self.process.as_mut()?.child.try_wait().unwrap()?;
-        self.process = None;
+        let status = self.process.as_ref().filter(|_| self.is_running)?.exit_status()?;
+        self.is_running = false;
         Some(status)
     }
 
@@ -268,7 +259,7 @@ impl Node {
     /// # Panics
     /// Panics if the node does not run.
     pub fn kill(&mut self) {
-        self.process.as_mut().expect("the node does not run").child.kill().unwrap();
+        self.running().kill();
     }
 
     /// Sends a signal by its name, such as `TERM`, `STOP` or `CONT`.
@@ -276,31 +267,19 @@ impl Node {
     /// # Panics
     /// Panics if the node does not run.
     pub fn signal(&self, name: &str) {
-        tools::signal(self.pid(), name);
-        if name == "STOP" {
-            // The process may run for a moment after the signal was sent.
-            wait_until("the process has stopped", || {
-                let ps = || tools::run("ps", ["-o", "state=", "-p", &self.pid().to_string()]).ok();
-                self.proc_status("State:").or_else(ps).is_none_or(|state| state.starts_with('T'))
-            });
-        }
+        self.running().signal(name).unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// Returns the resident memory in bytes, or `None` on systems without `/proc`.
     pub fn resident_bytes(&self) -> Option<u64> {
-        let text = self.proc_status("VmRSS:")?;
+        let text = self.running().status_field("VmRSS")?;
         Some(text.split_whitespace().next()?.parse::<u64>().ok()? << 10)
     }
 
     /// Returns the highest resident memory so far in bytes, or `None` on systems without `/proc`.
     pub fn peak_bytes(&self) -> Option<u64> {
-        let text = self.proc_status("VmHWM:")?;
+        let text = self.running().status_field("VmHWM")?;
         Some(text.split_whitespace().next()?.parse::<u64>().ok()? << 10)
-    }
-
-    fn proc_status(&self, field: &str) -> Option<String> {
-        let text = fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
-        text.lines().find_map(|line| line.strip_prefix(field)).map(|rest| rest.trim().to_owned())
     }
 
     /// Returns the process ID.
@@ -308,7 +287,7 @@ impl Node {
     /// # Panics
     /// Panics if the node does not run.
     pub fn pid(&self) -> u32 {
-        self.process.as_ref().expect("the node does not run").child.id()
+        self.running().pid()
     }
 
     /// Returns the output of all processes of this node.
@@ -318,7 +297,7 @@ impl Node {
 
     /// Returns the output of the current process, or of the last one if none runs.
     pub fn log_since_start(&self) -> String {
-        self.log().get(self.log_start..).unwrap_or_default().to_owned()
+        self.process.as_ref().map(Process::output).unwrap_or_default()
     }
 
     /// Waits until the output of the current process contains `part`.
@@ -333,27 +312,21 @@ impl Node {
 
     /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
-        let log = self.log();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
+        tail(&self.log, LOG_LINES_SHOWN)
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(process) = &mut self.process {
-            // `cargo xtask test` does not rerun a test that timed out because a node had crashed. SIGKILL comes from
-            // the test.
-            if let Ok(Some(status)) = process.child.try_wait()
-                && !status.success()
-                && status.signal() != Some(SIGKILL)
-            {
-                eprintln!("== crashed: {} ended with {status}", self.name);
-            }
-            // The process may have ended already.
-            let _ = process.child.kill();
-            let _ = process.child.wait();
+        // `cargo xtask test` does not rerun a test that timed out because a node had crashed. SIGKILL comes from the
+        // test.
+        if let Some(status) = self.exit_status()
+            && !status.success()
+            && status.signal() != Some(SIGKILL)
+        {
+            eprintln!("== crashed: {} ended with {status}", self.name);
         }
+        self.process = None;
         if std::thread::panicking() {
             eprintln!("== end of the log of {}\n{}", self.name, self.log_tail());
         }

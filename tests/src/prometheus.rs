@@ -1,21 +1,16 @@
 //! Runs a Prometheus server that watches nodes.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::Path,
-    process::{Child, Stdio},
-};
+use std::{collections::BTreeSet, fs, path::Path};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{http, ports, tools, wait::eventually};
+use crate::{http, ports, process::Process, tools, wait::eventually};
 
 /// Prometheus server with the alerts of `monitoring/alerts.yml`, which fire without a delay here.
 #[derive(Debug)]
 pub struct Prometheus {
-    process: Child,
+    process: Process,
     address: String,
     _folder: TempDir,
 }
@@ -42,8 +37,9 @@ impl Prometheus {
         fs::write(folder.path().join("prometheus.yml"), config).unwrap();
         let address = format!("127.0.0.1:{}", ports::free());
         command.current_dir(folder.path()).arg("--config.file=prometheus.yml").arg("--storage.tsdb.path=data");
-        command.arg(format!("--web.listen-address={address}")).arg("--log.level=warn").stdin(Stdio::null());
-        let process = command.spawn().map_err(|error| format!("could not run prometheus: {error}"))?;
+        command.arg(format!("--web.listen-address={address}")).arg("--log.level=warn");
+        let process =
+            Process::start_guarded(&mut command, &folder.path().join("log")).map_err(|error| error.to_string())?;
         let server = Prometheus { process, address, _folder: folder };
         eventually("Prometheus watches all nodes", || {
             let found = server.query("/api/v1/query?query=sum(up)")?;
@@ -54,6 +50,7 @@ impl Prometheus {
     }
 
     fn query(&self, path: &str) -> Result<Value, String> {
+        self.process.check().map_err(|error| error.to_string())?;
         let response = http::request(&self.address, "GET", path, "")?;
         serde_json::from_str(&response.body).map_err(|error| format!("{error}: {response:?}"))
     }
@@ -90,13 +87,5 @@ impl Prometheus {
             let firing = self.alerts()?;
             if firing.iter().any(|(name, _)| alerts.contains(&&name[..])) { Err(format!("{firing:?}")) } else { Ok(()) }
         });
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // The process may have ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -47,14 +47,6 @@ pub fn has_strace() -> bool {
         && run("strace", ["-o", "/dev/null", "true"]).inspect_err(|missing| skip("strace", missing)).is_ok()
 }
 
-/// Sends a signal by its name. Uses the shell's `kill`, because minimal systems lack the program.
-///
-/// # Panics
-/// Panics if the process does not exist.
-pub fn signal(pid: u32, name: &str) {
-    run("sh", ["-c", &format!("kill -{name} {pid}")]).unwrap();
-}
-
 /// Returns a command for a program, if it is installed.
 pub fn installed(name: &str) -> Option<Command> {
     let path = env::var_os("PATH").unwrap_or_default();

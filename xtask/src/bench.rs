@@ -27,8 +27,6 @@ const CONNECTIONS: &str = "connections";
 const REDIS: &str = "redis";
 /// Benchmark that always compares with etcd.
 const WAN: &str = "wan";
-/// Benchmark that embeds its nodes, and is therefore built like the server.
-const FLUSH: &str = "flush";
 /// Cargo profile for production binaries.
 const DIST: &str = "dist";
 /// Oldest etcd version to compare with, and a Debian release that packages it.
@@ -40,13 +38,11 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     args.retain(|arg| arg != "--optimized");
     let mut command = cargo();
     let uses_processes = PROCESS_BENCHMARKS.iter().any(|benchmark| name == *benchmark);
-    let is_flush = name == FLUSH;
-    let profile = if uses_processes || is_flush { DIST } else { "release" };
+    let profile = if uses_processes { DIST } else { "release" };
     command.args(["run", "--profile", profile, "--manifest-path", "crates/bench/Cargo.toml"]);
-    if uses_processes || is_flush {
+    if uses_processes {
         // With the same target folder, the server's dependencies are compiled only once.
-        let feature = if is_flush { FLUSH } else { CLUSTER };
-        command.args(["--target-dir", "target", "--no-default-features", "--features", feature]);
+        command.args(["--target-dir", "target", "--no-default-features", "--features", CLUSTER]);
     }
     if uses_processes && !has_help_option(&args) {
         if name == CLUSTER && peers(&args).is_empty() {

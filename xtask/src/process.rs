@@ -4,13 +4,14 @@ use std::{
     env,
     ffi::{OsStr, OsString},
     fs,
-    io::{self, BufRead, BufReader, Read, Seek, SeekFrom},
+    io::{self, BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
     time::Instant,
 };
 
 use anyhow::{Context, Result, bail};
+pub(crate) use coracle_test_kit::process::tail;
 use serde_json::Value;
 
 /// Returns the folder of the workspace.
@@ -136,27 +137,6 @@ pub(crate) fn remove_dir(path: &Path) -> Result<()> {
     }
 }
 
-/// Returns the last lines of a file for an error message.
-pub(crate) fn tail(path: &Path, lines_max: usize) -> String {
-    const BYTES_MAX: u64 = 64 << 10;
-    let read = || -> io::Result<Vec<u8>> {
-        let mut file = fs::File::open(path)?;
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(BYTES_MAX)))?;
-        let mut bytes = Vec::new();
-        file.take(BYTES_MAX).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    match read() {
-        Ok(bytes) => {
-            let text = String::from_utf8_lossy(&bytes).into_owned();
-            let lines: Vec<&str> = text.lines().collect();
-            lines[lines.len().saturating_sub(lines_max)..].join("\n")
-        }
-        Err(error) => format!("(could not read {}: {error})", path.display()),
-    }
-}
-
 /// Formats a command as a user would type it, without its environment.
 pub(crate) fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program()).file_name().unwrap_or(command.get_program());
@@ -189,10 +169,5 @@ mod tests {
         assert_eq!(executable_in(&message("/x/coracle".into()), "coracle"), Some(PathBuf::from("/x/coracle")));
         assert_eq!(executable_in(&message("/x/coracle".into()), "other"), None);
         assert_eq!(executable_in(&message(Value::Null), "coracle"), None, "a library");
-    }
-
-    #[test]
-    fn tail_of_a_missing_file_is_an_error_message() {
-        assert!(tail(Path::new("no/such/file"), 5).contains("no/such/file"));
     }
 }

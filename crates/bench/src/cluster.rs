@@ -13,7 +13,6 @@ mod load;
 mod meter;
 mod redis;
 mod rows;
-mod servers;
 mod system;
 mod table;
 mod usage;
@@ -35,7 +34,7 @@ use self::{
     table::Measured,
 };
 pub(crate) use self::{
-    load::{Data, Filling, Load, Work, fill, key, run as run_load, run_during, scatter},
+    load::{Data, Filling, Load, Work, fill, key, run as run_load, scatter},
     meter::{Recorder, Sample, Timing, deferred_cpu, measure as measure_tasks},
     redis::Client as RedisClient,
     system::{Client, Kind, System},

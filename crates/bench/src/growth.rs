@@ -1,11 +1,8 @@
 //! `cargo xtask bench growth`: throughput and memory with more clients, larger values, more keys and more nodes, and
-//! memory, snapshots and recovery after many writes.
+//! memory after many writes.
 
 mod memory;
-mod recovery;
-mod restart;
 mod series;
-mod snapshot;
 
 use std::{
     io::{self, Write},
@@ -30,32 +27,25 @@ const PLOTS: &str = "target/bench";
 enum Part {
     Series(Dimension),
     Memory,
-    Snapshot,
-    Recovery,
-    Restart,
 }
 
 /// All parts with their names for `--only`.
-const PARTS: [(&str, Part); 8] = [
+const PARTS: [(&str, Part); 5] = [
     ("clients", Part::Series(Dimension::Clients)),
     ("values", Part::Series(Dimension::Values)),
     ("keys", Part::Series(Dimension::Keys)),
     ("nodes", Part::Series(Dimension::Nodes)),
     ("memory", Part::Memory),
-    ("snapshot", Part::Snapshot),
-    ("recovery", Part::Recovery),
-    ("restart", Part::Restart),
 ];
 
-/// Scaling with clients, value size, keys and nodes, plus long-run memory use, snapshots and recovery. Takes a long
-/// time, and writes plots to target/bench.
+/// Scaling with clients, value size, keys and nodes, plus long-run memory use. Takes a long time, and writes plots to
+/// target/bench.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Run for about two minutes, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only this part: clients, values, keys, nodes, memory, snapshot, recovery or restart; can be repeated.
-    /// The last three are measured only for Coracle.
+    /// Measure only this part: clients, values, keys, nodes or memory; can be repeated.
     #[arg(long, value_name = "PART", value_parser = part)]
     only: Vec<Part>,
     /// Number of rounds per step [default: 3, or 1 with --quick].
@@ -66,18 +56,15 @@ pub struct Options {
     /// Coracle storage URL, where DIR stands for each node's directory.
     #[arg(long, value_name = "URL", default_value = cluster::STORAGE, value_parser = cluster::storage)]
     storage: String,
-    /// Largest key count for `keys`, and the key count for `restart` [default: 10000000, or 10000 with --quick].
+    /// Largest key count for `keys` [default: 10000000, or 10000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     keys_max: Option<u64>,
-    /// Number of keys for `memory` and `snapshot` [default: 1000000, or 20000 with --quick].
+    /// Number of keys for `memory` [default: 1000000, or 20000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     keys: Option<u64>,
     /// Number of puts for `memory` [default: 10000000, or 100000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     puts: Option<u64>,
-    /// Log size for `recovery` [default: 1 GiB, or 64 MiB with --quick].
-    #[arg(long, value_name = "BYTES", value_parser = value_parser!(u64).range(1..))]
-    log_bytes: Option<u64>,
 }
 
 /// Settings of a benchmark run.
@@ -86,14 +73,12 @@ struct Plan {
     is_quick: bool,
     rounds: usize,
     timing: Timing,
-    /// Maximum number of keys in the part `keys`, and their number in `restart`.
+    /// Maximum number of keys in the part `keys`.
     keys_max: u64,
-    /// Number of keys in the parts `memory` and `snapshot`.
+    /// Number of keys in the part `memory`.
     keys: u64,
     /// Number of puts in the part `memory`.
     puts: u64,
-    /// Size of the log in the part `recovery`.
-    log_bytes: u64,
     /// All systems. Coracle is the first.
     kinds: Vec<Kind>,
     /// Directory for the data.
@@ -102,7 +87,7 @@ struct Plan {
 
 impl From<Options> for Plan {
     fn from(options: Options) -> Plan {
-        let Options { quick, only, rounds, systems, storage, keys_max, keys, puts, log_bytes } = options;
+        let Options { quick, only, rounds, systems, storage, keys_max, keys, puts } = options;
         let usual = |full, short| if quick { short } else { full };
         Plan {
             parts: if only.is_empty() { PARTS.map(|(_, part)| part).to_vec() } else { only },
@@ -115,16 +100,9 @@ impl From<Options> for Plan {
             keys_max: keys_max.unwrap_or(usual(10_000_000, 10_000)),
             keys: keys.unwrap_or(usual(1_000_000, 20_000)),
             puts: puts.unwrap_or(usual(10_000_000, 100_000)),
-            log_bytes: log_bytes.unwrap_or(usual(1 << 30, 64 << 20)),
             kinds: systems.kinds(&[storage]),
             dir: systems.dir,
         }
-    }
-}
-
-impl Plan {
-    fn ours(&self) -> &Kind {
-        &self.kinds[0]
     }
 }
 
@@ -154,9 +132,6 @@ async fn measure(plan: &Plan) -> Result<(), Failure> {
         match part {
             Part::Series(dimension) => series::measure(plan, *dimension, &progress).await?,
             Part::Memory => memory::measure(plan, &progress).await?,
-            Part::Snapshot => snapshot::measure(plan, &progress).await?,
-            Part::Recovery => recovery::measure(plan, &progress).await?,
-            Part::Restart => restart::measure(plan, &progress).await?,
         }
     }
     Ok(())

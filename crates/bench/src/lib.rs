@@ -15,8 +15,6 @@ pub mod durable;
 pub mod etcd;
 #[cfg(feature = "cluster")]
 pub mod expiry;
-#[cfg(feature = "flush")]
-pub mod flush;
 #[cfg(feature = "groups")]
 pub mod groups;
 #[cfg(feature = "cluster")]

@@ -30,8 +30,6 @@ enum Benchmark {
     Expiry(expiry::Options),
     #[cfg(feature = "cluster")]
     Wan(wan::Options),
-    #[cfg(feature = "flush")]
-    Flush(coracle_bench::flush::Options),
     #[cfg(feature = "groups")]
     Groups(coracle_bench::groups::Options),
     #[cfg(feature = "durable")]
@@ -76,8 +74,6 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Expiry(options) => expiry::run(options),
         #[cfg(feature = "cluster")]
         Benchmark::Wan(options) => wan::run(options),
-        #[cfg(feature = "flush")]
-        Benchmark::Flush(options) => coracle_bench::flush::run(options),
         #[cfg(feature = "groups")]
         Benchmark::Groups(options) => coracle_bench::groups::run(options),
         #[cfg(feature = "groups")]

@@ -260,7 +260,7 @@ async fn run_row(system: &System, row: Row, timing: Timing) -> Result<Sample, Fa
             tasks.spawn_local(run_client(RedisClient::connect(&address).await?, Rc::clone(&shared)));
         }
     }
-    Ok(measure_tasks(system, leader, tasks, &shared.recorder, warm_up, timing.wait_for_window()).await?.0)
+    measure_tasks(system, leader, tasks, &shared.recorder, Timing { warm_up, ..timing }).await
 }
 
 /// Returns a node's address for Redis clients. Coracle prints it when it is ready.

@@ -79,7 +79,7 @@ async fn compare(Options { round_trip, bandwidth, dir }: Options) -> Result<(), 
 /// Returns the figures of one row.
 async fn measure(kind: &Kind, distance: Distance, dir: &Path) -> Result<Vec<String>, Failure> {
     let links = Links::open(NODES, distance)?;
-    let mut system = System::spawn_behind(kind, &links.ports, dir)?;
+    let mut system = System::spawn_behind(kind, &links.ports(), dir)?;
     links.set_nodes(system.peer_listeners());
     system.wait_until_ready().await?;
     time::sleep(PAUSE).await;

@@ -52,11 +52,11 @@ async fn write(level: Level, writer: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_under_load_despite_ten_cut_connections() {
     require!(runs_long_tests());
-    let proxy = Proxy::start();
+    let proxy = Proxy::listen(0).unwrap();
     let arguments = ["--log-entries-max", "1000000", "--log-entries-kept", "10"];
     let mut cluster = Cluster::configured(3, &arguments, |nodes| {
         // All connections of peers go through the proxy, including those for the bootstrap.
-        let real = mem::replace(&mut nodes[LAGGING].peer_port, proxy.port);
+        let real = mem::replace(&mut nodes[LAGGING].peer_port, proxy.port());
         proxy.open(real);
         nodes[LAGGING].extra.extend(["--bind".to_owned(), format!("127.0.0.1:{real}")]);
         let addresses: Vec<String> = nodes.iter().map(Node::address).collect();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_tests::{cli::coracle, cluster::Cluster, proxy::Proxy};
+use coracle_tests::{cli::coracle, cluster::Cluster, proxy::Proxy, wait::wait_until};
 use serde_json::json;
 
 #[test]
@@ -119,24 +119,23 @@ fn commands_fail_within_the_timeout_without_a_majority() {
     cluster.cli(&["get", "number"]).expect(1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_with_an_unknown_outcome_exits_with_75() {
+#[test]
+fn write_with_an_unknown_outcome_exits_with_75() {
     const KEY: &str = "a key with a unique text";
     let mut cluster = Cluster::start(&[]);
     let leader = cluster.leader();
-    let proxy = Proxy::holding(cluster.nodes[leader].api_port, KEY);
+    let proxy = Proxy::to(cluster.nodes[leader].api_port).unwrap();
+    proxy.hold_requests(KEY);
     let endpoint = proxy.endpoint();
-    let put = tokio::task::spawn_blocking(move || {
-        coracle(["--endpoints", &endpoint, "--timeout", "3s", "put", KEY, "value"])
-    });
+    let put = std::thread::spawn(move || coracle(["--endpoints", &endpoint, "--timeout", "3s", "put", KEY, "value"]));
     // The session is open at this point, so that the write itself loses its majority.
-    proxy.wait_for_request().await;
+    wait_until("the proxy holds back the request", || proxy.has_held());
     for node in cluster.others(leader) {
         cluster.nodes[node].kill();
         cluster.nodes[node].wait();
     }
     proxy.release();
-    let output = put.await.unwrap().expect(75).stderr_has(&["outcome is unknown", "read the key before retrying"]);
+    let output = put.join().unwrap().expect(75).stderr_has(&["outcome is unknown", "read the key before retrying"]);
     assert!(output.duration < Duration::from_secs(8), "{output:#?}");
     // The old leader has appended the write, and may still commit it. Both outcomes are allowed, but not a part of the
     // write.

@@ -89,14 +89,15 @@ fn c01_node_without_its_directory_returns_as_a_new_one() {
     });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c16_change_without_progress_is_aborted_and_can_be_repeated() {
+#[test]
+fn c16_change_without_progress_is_aborted_and_can_be_repeated() {
     let mut cluster = Cluster::start(&["--promotion-timeout", "1s"]);
     let node = cluster.add(&["--standby"]);
     // The proxy holds back each hello, which begins a connection for the log. Other requests still reach the node.
     let port = cluster.nodes[node].peer_port;
-    let proxy = Proxy::holding(port, "Hello");
-    cluster.nodes[node].peer_port = proxy.port;
+    let proxy = Proxy::to(port).unwrap();
+    proxy.hold_requests("Hello");
+    cluster.nodes[node].peer_port = proxy.port();
     cluster.nodes[node].extra.extend(["--bind".to_owned(), format!("127.0.0.1:{port}")]);
     cluster.nodes[node].start();
     let address = cluster.nodes[node].address();

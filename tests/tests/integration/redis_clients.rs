@@ -45,13 +45,7 @@ pub(crate) fn start_behind(network: &Network) -> (Cluster, Vec<String>) {
 }
 
 pub(crate) fn put_behind(network: &Network, nodes: &mut [Node]) {
-    for node in nodes.iter_mut() {
-        let bound = ports::free();
-        while !network.start_proxy(bound, node.peer_port) {
-            node.peer_port = ports::free();
-        }
-        node.extra.extend(["--bind".to_owned(), format!("127.0.0.1:{bound}")]);
-    }
+    nodes.iter_mut().for_each(|node| network.add(node));
     let peers: Vec<String> = nodes.iter().map(Node::address).collect();
     nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
 }

@@ -41,8 +41,8 @@ fn lines(beginning: &str, count: usize, value: &str) -> String {
     (0..count).map(|n| format!("{{\"key\":\"{beginning}{n:04}\",\"value\":\"{value}{n}\"}}\n")).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn interrupted_dump_and_load_continue_with_the_same_data() {
+#[test]
+fn interrupted_dump_and_load_continue_with_the_same_data() {
     let cluster = Cluster::with_nodes(1, &[]);
     wait_until("the cluster has the format for pinned revisions", || cluster.cli(&["count"]).code == Some(0));
     let path = |name: &str| cluster.folder().join(name).display().to_string();
@@ -68,9 +68,10 @@ async fn interrupted_dump_and_load_continue_with_the_same_data() {
     cluster.cli(&["load", &input]).expect(0);
 
     // The dump has written its first part when it asks for the times to live of the second one.
-    let proxy = Proxy::holding(cluster.nodes[0].api_port, "late");
+    let proxy = Proxy::to(cluster.nodes[0].api_port).unwrap();
+    proxy.hold_requests("late");
     let mut first = command(&proxy.endpoint(), &["dump", &dump, "--resume", &state]);
-    proxy.wait_for_request().await;
+    wait_until("the proxy holds back the request", || proxy.has_held());
     first.kill().unwrap();
     first.wait().unwrap();
     assert!(!Path::new(&dump).exists(), "an incomplete file has another name");

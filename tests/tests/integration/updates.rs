@@ -12,7 +12,7 @@ use coracle_tests::{
     binary::binary,
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
-    tools,
+    process::signal,
     wait::{TIMEOUT, eventually},
 };
 use serde_json::{Value, json};
@@ -117,7 +117,7 @@ fn lease_is_renewed_until_the_command_is_interrupted_or_the_lease_has_ended() {
     let (lease, output) = (granted.stdout.trim(), cluster.folder().join("renewals"));
 
     let mut interrupted = KeepAlive::start(&cluster, lease, &output, 2);
-    tools::signal(interrupted.0.id(), "INT");
+    signal(interrupted.0.id(), "INT").unwrap();
     assert_eq!(interrupted.wait(), Some(0));
 
     let mut expired = KeepAlive::start(&cluster, lease, &output, 1);

@@ -114,10 +114,11 @@ fn install_snapshot(cluster: &Cluster, peers: &Proxy, port: u16, progress: &Prog
 async fn h49_watch_returns_each_write_once_despite_new_leaders_cut_connections_and_snapshots() {
     let writes = env::var("CORACLE_WATCHED_WRITES")
         .map_or(WRITES, |text| text.parse().expect("CORACLE_WATCHED_WRITES is a number"));
-    let links = [Proxy::start(), Proxy::start(), Proxy::start()];
-    let (peers, mut port) = (Proxy::start(), 0);
+    let links = [(); 3].map(|()| Proxy::listen(0).unwrap());
+    let peers = Proxy::listen(0).unwrap();
+    let mut port = 0;
     let cluster = Cluster::configured(3, &LOG_LIMITS, |nodes| {
-        port = mem::replace(&mut nodes[SERVING].peer_port, peers.port);
+        port = mem::replace(&mut nodes[SERVING].peer_port, peers.port());
         peers.open(port);
         nodes[SERVING].extra.extend(["--bind".to_owned(), format!("127.0.0.1:{port}")]);
         let addresses: Vec<String> = nodes.iter().map(Node::address).collect();

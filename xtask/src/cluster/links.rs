@@ -5,24 +5,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Read, Write},
-    net::{Shutdown, TcpListener, TcpStream},
-    sync::{Arc, OnceLock},
-    thread,
+    io,
+    sync::Arc,
 };
 
+use coracle_test_kit::proxy::{Action, Kind, Packet, Proxy, can_find_owners};
 use parking_lot::{Mutex, MutexGuard};
-
-use super::sockets;
-
-/// Connection to a node.
-struct Connection {
-    /// Local port of the node that made it.
-    port: u16,
-    /// Number of this node. The search takes milliseconds, and most connections end before any link is cut.
-    sender: OnceLock<Option<usize>>,
-    receiver: usize,
-}
 
 /// Links of a cluster.
 #[derive(Clone)]
@@ -39,7 +27,7 @@ struct State {
 impl Links {
     /// Returns the links, unless this system does not support them.
     pub(super) fn new() -> Option<Links> {
-        sockets::can_find_owners().then(|| Links(Arc::default()))
+        can_find_owners().then(|| Links(Arc::default()))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -66,83 +54,50 @@ impl Links {
         self.lock().cut.clone()
     }
 
-    /// Forwards the connections on `port` to a node, which listens on `target`.
-    pub(super) fn open(&self, number: usize, port: u16, target: u16) -> io::Result<()> {
+    /// Forwards the connections on `port` to a node, which listens on `target`, until the result is dropped.
+    pub(super) fn open(&self, number: usize, port: u16, target: u16) -> io::Result<Proxy> {
+        let proxy = Proxy::listen(port)?;
         let links = self.clone();
-        let listener = TcpListener::bind(("127.0.0.1", port))?;
-        thread::spawn(move || {
-            while let Ok((from, _)) = listener.accept() {
-                let links = links.clone();
-                thread::spawn(move || links.connect(from, number, target));
-            }
+        proxy.set_rule(move |packet| match packet.kind {
+            Kind::Data if links.is_cut(packet, number) => Action::Discard,
+            // After a gap, the rest has no meaning. The nodes connect again.
+            _ if packet.follows_gap => Action::Close,
+            _ => Action::Forward,
         });
-        Ok(())
+        proxy.open(target);
+        Ok(proxy)
     }
 
-    fn connect(&self, from: TcpStream, number: usize, target: u16) -> io::Result<()> {
-        // The connection closes if the node does not run.
-        let to = TcpStream::connect(("127.0.0.1", target))?;
-        for stream in [&from, &to] {
-            stream.set_nodelay(true)?;
-        }
-        let port = from.peer_addr()?.port();
-        let connection = Arc::new(Connection { port, sender: OnceLock::new(), receiver: number });
-        let links = self.clone();
-        let responses = (to.try_clone()?, from.try_clone()?);
-        let link = connection.clone();
-        thread::spawn(move || links.forward(responses.0, responses.1, &link, true));
-        self.forward(from, to, &connection, false);
-        Ok(())
-    }
-
-    /// Returns whether the link of a connection is cut, for its responses or its requests.
-    fn is_cut(&self, connection: &Connection, is_response: bool) -> bool {
+    /// Returns whether a packet on a connection to the node `server` would cross a cut link.
+    fn is_cut(&self, packet: &Packet<'_>, server: usize) -> bool {
+        // The search for the client takes milliseconds, and most connections end before any link is cut.
         if self.lock().cut.is_empty() {
             return false;
         }
-        let Some(sender) = *connection.sender.get_or_init(|| self.owner(connection.port)) else { return false };
-        let link = if is_response { (connection.receiver, sender) } else { (sender, connection.receiver) };
-        self.lock().cut.contains(&link)
-    }
-
-    /// Forwards messages in one direction until the connection ends.
-    fn forward(&self, mut from: TcpStream, mut to: TcpStream, connection: &Connection, is_response: bool) {
-        let mut buffer = vec![0; 64 << 10];
-        let mut has_gap = false;
-        while let Ok(read @ 1..) = from.read(&mut buffer) {
-            if self.is_cut(connection, is_response) {
-                has_gap = true;
-            } else if has_gap || to.write_all(&buffer[..read]).is_err() {
-                // After a gap, the rest has no meaning. The nodes connect again.
-                break;
-            }
-        }
-        for stream in [from, to] {
-            // An error means that the connection has already ended.
-            let _ = stream.shutdown(Shutdown::Both);
-        }
-    }
-
-    /// Returns the number of the node that has a socket with this local port.
-    fn owner(&self, port: u16) -> Option<usize> {
         let processes = self.lock().processes.clone();
-        let owner = sockets::owner(port, &Vec::from_iter(processes.values().copied()))?;
-        processes.into_iter().find(|&(_, process)| process == owner).map(|(number, _)| number)
+        let client = processes.into_iter().find(|&(_, process)| packet.connection.is_from(process));
+        let Some((client, _)) = client else { return false };
+        let link = if packet.is_request { (client, server) } else { (server, client) };
+        self.lock().cut.contains(&link)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        io::{Read, Write},
+        net::{TcpListener, TcpStream},
+    };
+
     use super::*;
 
     #[test]
     fn cut_link_drops_messages_in_one_direction() {
         let links = Links::new().unwrap();
         let node = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        links.open(2, proxy, node.local_addr().unwrap().port()).unwrap();
+        let proxy = links.open(2, 0, node.local_addr().unwrap().port()).unwrap();
         links.set_process(1, std::process::id());
-        let mut peer = TcpStream::connect(("127.0.0.1", proxy)).unwrap();
+        let mut peer = TcpStream::connect(proxy.endpoint()).unwrap();
         let (mut accepted, _) = node.accept().unwrap();
         let mut byte = [0];
         peer.write_all(&[1]).unwrap();

@@ -11,7 +11,6 @@ mod peer_transport;
 mod redis;
 mod restart;
 mod scenario;
-mod sockets;
 mod state;
 mod storage;
 mod summary;

@@ -1,25 +1,21 @@
 //! Runs one node. Its process ends with this one.
 
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{BufRead, BufReader, Write},
+    fs,
     net::{Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, Command, ExitStatus, Stdio},
-    sync::mpsc::{Receiver, RecvTimeoutError, channel},
-    thread,
-    time::{Duration, Instant},
+    process::{Command, ExitStatus},
+    time::Duration,
 };
 
 use anyhow::{Context, Error, Result, anyhow, bail};
+use coracle_test_kit::{ports, process::Process, proxy::Proxy};
 
 use super::{faults::Faults, links::Links, peer_transport::PeerTransport};
-use crate::process::{stdout_of, tail};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a node to shut down; an orderly shutdown takes less.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-const LOG_LINES_SHOWN: usize = 15;
 
 /// Ports of a node on loopback.
 #[derive(Clone, Copy)]
@@ -59,7 +55,9 @@ pub(super) struct Node {
     /// Further arguments, with which an empty node bootstraps or joins the cluster.
     pub(super) bootstrap: Vec<String>,
     log: PathBuf,
-    process: Option<Process>,
+    running: Option<Running>,
+    /// Proxy for the node's peers. It is dropped after the process, which needs it for an orderly shutdown.
+    proxy: Option<Proxy>,
     /// ID in the cluster, once the node was ready.
     id: Option<String>,
 }
@@ -74,13 +72,10 @@ pub(super) struct ClusterSettings<'a> {
     pub(super) faults: Option<&'a Faults>,
 }
 
-struct Process {
-    child: Child,
-    /// Keeps the node running: it shuts down when this closes, and so also when this process is killed.
-    stdin: Option<ChildStdin>,
-    /// Receives the node's ID when it is ready.
-    ready: Receiver<String>,
-    started: Instant,
+/// Process of a node. Dropping it shuts the node down, and waits for its end.
+struct Running {
+    process: Process,
+    is_ready: bool,
     is_paused: bool,
 }
 
@@ -102,20 +97,15 @@ impl Ports {
 
     /// Returns ports that are free at this moment.
     pub(super) fn free(nodes: u16) -> Result<Vec<Ports>> {
-        let listen = || TcpListener::bind(("127.0.0.1", 0)).context("could not find a free port on 127.0.0.1");
-        // No listener is closed before all ports are chosen, so that they are different.
-        let held: Vec<[TcpListener; 4]> =
-            (0..nodes).map(|_| Ok([listen()?, listen()?, listen()?, listen()?])).collect::<Result<_>>()?;
-        let port = |listener: &TcpListener| listener.local_addr().map(|address| address.port());
-        let each = held.iter().map(|[peers, clients, http, behind_proxy]| {
+        let of_node = |_| {
             Ok(Ports {
-                peers: port(peers)?,
-                clients: port(clients)?,
-                http: port(http)?,
-                behind_proxy: port(behind_proxy)?,
+                peers: ports::try_free()?,
+                clients: ports::try_free()?,
+                http: ports::try_free()?,
+                behind_proxy: ports::try_free()?,
             })
-        });
-        each.collect()
+        };
+        (0..nodes).map(of_node).collect()
     }
 
     /// Returns the address at which peers reach the node.
@@ -169,16 +159,21 @@ impl Node {
             links: faults.and_then(|faults| faults.links.clone()),
             bootstrap,
             log: folder.join(format!("n{number}.log")),
-            process: None,
+            running: None,
+            proxy: None,
             id: None,
         }
     }
 
     /// Opens the proxy for the node's peers, if the dashboard can cut its links.
-    pub(super) fn open_proxy(&self) -> Result<(), StartError> {
-        let (Ports { peers, behind_proxy, .. }, Some(links)) = (self.ports, &self.links) else { return Ok(()) };
-        let opened = links.open(self.number, peers, behind_proxy);
-        opened.map_err(|error| StartError::PortTaken(anyhow!("could not listen on port {peers}: {error}")))
+    pub(super) fn open_proxy(&mut self) -> Result<(), StartError> {
+        let Some(links) = &self.links else { return Ok(()) };
+        let Ports { peers, behind_proxy, .. } = self.ports;
+        let proxy = links.open(self.number, peers, behind_proxy);
+        let proxy =
+            proxy.map_err(|error| StartError::PortTaken(anyhow!("could not listen on port {peers}: {error}")))?;
+        self.proxy = Some(proxy);
+        Ok(())
     }
 
     /// Starts the process on an empty directory, so that it joins the cluster of these members.
@@ -194,62 +189,47 @@ impl Node {
 
     /// Starts the process. [`Node::wait_until_ready`] then waits for it.
     pub(super) fn start(&mut self) -> Result<()> {
-        let log = open_log(&self.log)?;
-        let mut child = Command::new(&self.binary)
-            .args(&self.arguments)
-            .args(&self.bootstrap)
-            .envs(self.variables.iter().cloned())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log.try_clone()?)
-            .spawn()
-            .with_context(|| format!("could not start {}", self.binary.display()))?;
-        if let Some(links) = &self.links {
-            links.set_process(self.number, child.id());
+        if let Some(folder) = self.log.parent() {
+            fs::create_dir_all(folder)?;
         }
-        let ready = watch(&mut child, log);
-        let stdin = child.stdin.take();
-        self.process = Some(Process { child, stdin, ready, started: Instant::now(), is_paused: false });
+        let mut command = Command::new(&self.binary);
+        command.args(&self.arguments).args(&self.bootstrap).envs(self.variables.iter().cloned());
+        let process = Process::start(&mut command, &self.log)?;
+        if let Some(links) = &self.links {
+            links.set_process(self.number, process.pid());
+        }
+        self.running = Some(Running { process, is_ready: false, is_paused: false });
         Ok(())
     }
 
     /// Waits until the node prints that it is ready.
     pub(super) fn wait_until_ready(&mut self) -> Result<(), StartError> {
         let number = self.number;
-        let Some(process) = &mut self.process else { return Err(anyhow!("node {number} was not started").into()) };
-        let left = READY_TIMEOUT.saturating_sub(process.started.elapsed());
-        let problem = match process.ready.recv_timeout(left) {
+        let Running { process, is_ready, .. } =
+            self.running.as_mut().with_context(|| format!("node {number} was not started"))?;
+        match process.wait_for(&format!("node {number} is ready"), READY_TIMEOUT, || id_if_ready(process)) {
             Ok(id) => {
+                *is_ready = true;
                 self.id = Some(id);
-                return Ok(());
+                Ok(())
             }
-            Err(RecvTimeoutError::Timeout) => format!("was not ready within {} s", READY_TIMEOUT.as_secs()),
-            Err(RecvTimeoutError::Disconnected) => match process.child.wait() {
-                Ok(status) => format!("exited before it was ready ({status})"),
-                Err(error) => format!("closed its output before it was ready, and its exit status is unknown: {error}"),
-            },
-        };
-        let log = tail(&self.log, LOG_LINES_SHOWN);
-        let is_port_taken = log.to_lowercase().contains("in use");
-        let error = anyhow!("node {number} {problem}; end of {}:\n{log}", self.log.display());
-        Err(if is_port_taken { StartError::PortTaken(error) } else { StartError::Other(error) })
+            Err(error) if process.is_port_taken() => Err(StartError::PortTaken(error.into())),
+            Err(error) => Err(StartError::Other(error.into())),
+        }
     }
 
     /// Kills the process (SIGKILL), so that it can neither flush data nor transfer leadership.
     pub(super) fn kill(&mut self) -> Result<()> {
-        let Some(mut process) = self.process.take() else { bail!("node {} is not running", self.number) };
-        process.child.kill().with_context(|| format!("could not kill node {}", self.number))?;
-        process.child.wait()?;
+        let Some(running) = self.running.take() else { bail!("node {} is not running", self.number) };
+        running.process.kill_and_wait();
         Ok(())
     }
 
     /// Pauses the process (SIGSTOP), or resumes it.
     pub(super) fn set_paused(&mut self, is_paused: bool) -> Result<()> {
-        let Some(process) = &mut self.process else { bail!("node {} is not running", self.number) };
-        let signal = if is_paused { "STOP" } else { "CONT" };
-        let mut kill = Command::new("/bin/sh");
-        stdout_of(kill.args(["-c", r#"kill -"$0" "$1""#, signal, &process.child.id().to_string()]))?;
-        process.is_paused = is_paused;
+        let Some(running) = &mut self.running else { bail!("node {} is not running", self.number) };
+        running.process.signal(if is_paused { "STOP" } else { "CONT" })?;
+        running.is_paused = is_paused;
         Ok(())
     }
 
@@ -259,22 +239,25 @@ impl Node {
             // An error means that the process has just ended.
             let _ = self.set_paused(false);
         }
-        if let Some(process) = &mut self.process {
-            process.stdin = None;
+        if let Some(running) = &self.running {
+            running.process.close_stdin();
         }
     }
 
     /// Returns the exit status once, after the process has ended.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
-        let status = self.process.as_mut()?.child.try_wait().ok()??;
-        self.process = None;
+        let status = self.running.as_ref()?.process.exit_status()?;
+        self.running = None;
         Some(status)
     }
 
     /// Returns the node's ID, once it was ready.
     pub(super) fn id(&mut self) -> Option<&str> {
         // After a restart, nobody may have waited for the node.
-        if let Some(id) = self.process.as_ref().and_then(|process| process.ready.try_recv().ok()) {
+        if let Some(running) = self.running.as_mut().filter(|running| !running.is_ready)
+            && let Some(id) = id_if_ready(&running.process)
+        {
+            running.is_ready = true;
             self.id = Some(id);
         }
         self.id.as_deref()
@@ -287,53 +270,27 @@ impl Node {
 
     /// Returns whether the process runs, as far as is known.
     pub(super) fn is_running(&self) -> bool {
-        self.process.is_some()
+        self.running.is_some()
     }
 
     pub(super) fn is_paused(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.is_paused)
+        self.running.as_ref().is_some_and(|running| running.is_paused)
     }
 }
 
-impl Drop for Process {
+impl Drop for Running {
     fn drop(&mut self) {
-        drop(self.stdin.take());
-        let start = Instant::now();
-        while start.elapsed() < SHUTDOWN_TIMEOUT {
-            if !matches!(self.child.try_wait(), Ok(None)) {
-                return;
-            }
-            thread::sleep(Duration::from_millis(10));
-        }
-        // An error means that the process has just ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.close_stdin();
+        // After the timeout, dropping the process kills it.
+        self.process.wait_for_exit(SHUTDOWN_TIMEOUT);
     }
 }
 
-fn open_log(path: &Path) -> Result<File> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
-    }
-    let file = OpenOptions::new().create(true).append(true).open(path);
-    file.with_context(|| format!("could not write {}", path.display()))
-}
-
-/// Copies the node's output to its log. The returned channel receives the node's ID when it is ready.
-fn watch(child: &mut Child, mut log: File) -> Receiver<String> {
-    let (sender, ready) = channel();
-    if let Some(stdout) = child.stdout.take() {
-        thread::spawn(move || {
-            for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                // The pipe has to be drained even if the log cannot be written, and if nobody waits for the node.
-                let _ = writeln!(log, "{line}");
-                if let Some(ready) = line.strip_prefix("ready node=") {
-                    let _ = sender.send(ready.split(' ').next().unwrap_or_default().to_owned());
-                }
-            }
-        });
-    }
-    ready
+/// Returns the node's ID, once it has printed that it is ready.
+fn id_if_ready(process: &Process) -> Option<String> {
+    let output = process.output();
+    let (id, _) = output.split_once("ready node=")?.1.split_once(' ')?;
+    Some(id.to_owned())
 }
 
 #[cfg(test)]
@@ -362,7 +319,7 @@ mod tests {
         node.start().unwrap();
         let Err(StartError::Other(error)) = node.wait_until_ready() else { panic!("expected the process to fail") };
         let text = error.to_string();
-        assert!(text.contains("node 1 exited before it was ready") && text.contains("serve"), "{text}");
+        assert!(text.contains("before node 1 is ready") && text.contains("serve"), "{text}");
         fs::remove_dir_all(folder).unwrap();
     }
 }

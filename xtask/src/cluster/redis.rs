@@ -3,28 +3,19 @@
 use std::{
     env, fs,
     path::{Path, PathBuf},
-    process::{self, Child, Command, Stdio},
-    thread,
-    time::{Duration, Instant},
+    process::{self, Command},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use coracle_test_kit::redis::{DURABLE, Redis};
 
-use crate::{process::tail, redis};
-
-const START_TIMEOUT: Duration = Duration::from_secs(20);
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-const LOG_LINES_SHOWN: usize = 10;
-
-/// Shell script that runs a server, and ends it when standard input closes. That also happens when this process is
-/// killed.
-const UNTIL_STDIN_CLOSES: &str = r#""$0" "$@" </dev/null & server=$!; cat >/dev/null; kill "$server"; wait "$server""#;
+use crate::redis;
 
 /// Redis servers. They end when this is dropped.
 pub(super) struct Servers {
     /// Folder of the sockets. Its path has to be short, since paths of sockets are limited to about 100 bytes.
     sockets: PathBuf,
-    running: Vec<Child>,
+    running: Vec<Redis>,
 }
 
 impl Servers {
@@ -41,15 +32,8 @@ impl Servers {
             .with_context(|| format!("could not create {}", servers.sockets.display()))?;
         for number in 1..=nodes {
             let data = folder.join(format!("redis{number}"));
-            let log = folder.join(format!("redis{number}.log"));
             fs::create_dir_all(&data).with_context(|| format!("could not create {}", data.display()))?;
-            let mut command = Command::new("/bin/sh");
-            command.args(["-c", UNTIL_STDIN_CLOSES]).arg(&binary).args(["--port", "0", "--save", ""]);
-            command.args(["--appendonly", "yes", "--appendfsync", "always"]).arg("--dir").arg(data);
-            command.arg("--unixsocket").arg(servers.socket(number)).arg("--logfile").arg(&log);
-            let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
-            servers.running.push(child.with_context(|| format!("could not start {}", binary.display()))?);
-            servers.wait(number, &log)?;
+            servers.running.push(Redis::start(Command::new(&binary), &data, &servers.socket(number), &DURABLE)?);
         }
         println!("started {nodes} Redis servers, one for each node");
         Ok(servers)
@@ -59,32 +43,11 @@ impl Servers {
     pub(super) fn socket(&self, number: usize) -> PathBuf {
         self.sockets.join(format!("r{number}.sock"))
     }
-
-    fn wait(&mut self, number: usize, log: &Path) -> Result<()> {
-        let start = Instant::now();
-        while start.elapsed() < START_TIMEOUT {
-            // The server creates its socket when it is ready.
-            if self.socket(number).exists() {
-                return Ok(());
-            }
-            thread::sleep(Duration::from_millis(20));
-        }
-        bail!("Redis server {number} did not start in time; end of {}:\n{}", log.display(), tail(log, LOG_LINES_SHOWN))
-    }
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        self.running.iter_mut().for_each(|child| drop(child.stdin.take()));
-        let start = Instant::now();
-        for child in &mut self.running {
-            while start.elapsed() < SHUTDOWN_TIMEOUT && matches!(child.try_wait(), Ok(None)) {
-                thread::sleep(Duration::from_millis(10));
-            }
-            // An error means that the process has just ended.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.running.clear();
         // The folder only has sockets. It does not exist if there were no servers.
         let _ = fs::remove_dir_all(&self.sockets);
     }

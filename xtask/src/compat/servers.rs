@@ -1,23 +1,25 @@
 //! The servers for one application: three Coracle nodes, or real Redis servers as a control.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::{Path, PathBuf},
-    process::{self, Command, Stdio},
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use coracle_test_kit::{ports, process::Process};
 
-use super::{POLL_INTERVAL, Process, Protocol};
+use super::{POLL_INTERVAL, Protocol};
 use crate::process::{stdout_of, tail};
 
 /// The default name under which the nodes answer as Sentinels.
 const MASTER_NAME: &str = "mymaster";
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for a start, an election or a shutdown.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Server {
     command: Command,
@@ -30,9 +32,7 @@ struct Server {
 
 impl Server {
     fn start(&mut self) -> Result<()> {
-        let log = File::options().create(true).append(true).open(&self.log)?;
-        let child = self.command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn();
-        self.process = Some(Process(child.context("could not start the server")?));
+        self.process = Some(Process::start_guarded(&mut self.command, &self.log)?);
         Ok(())
     }
 
@@ -77,7 +77,7 @@ pub(super) struct Servers {
 impl Servers {
     /// Starts three nodes, and waits until each accepts writes.
     pub(super) fn coracle(binary: &Path, folder: &Path, protocol: Protocol, mode: Mode) -> Result<Servers> {
-        let ports = free_ports(12)?;
+        let ports = ports::several(12)?;
         let [redis, api, sentinel] = [0, 6, 9].map(|first| [ports[first], ports[first + 1], ports[first + 2]]);
         let sentinel = if mode == Mode::Sentinel { sentinel } else { redis };
         let peers: Vec<String> = ports[3..6].iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
@@ -111,7 +111,7 @@ impl Servers {
 
     /// Starts a Redis server, a Sentinel that monitors it, and a Redis Cluster with one node.
     pub(super) fn redis(binary: &Path, folder: &Path) -> Result<Servers> {
-        let ports = free_ports(4)?;
+        let ports = ports::several(4)?;
         let settings = [
             String::new(),
             format!("sentinel monitor {MASTER_NAME} 127.0.0.1 {} 1", ports[0]),
@@ -140,8 +140,8 @@ impl Servers {
     }
 
     /// Repeats a command until its reply contains `expected`.
-    fn wait_for(&mut self, server: usize, command: &str, expected: &str) -> Result<()> {
-        let deadline = Instant::now() + START_TIMEOUT;
+    fn wait_for(&self, server: usize, command: &str, expected: &str) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let reply = self.servers[server].ask(command).unwrap_or_default();
             if reply.contains(expected) {
@@ -189,9 +189,9 @@ impl Servers {
                 return stdout_of(transfer.args([&endpoint, "transfer"])).map(drop);
             }
         };
-        if let Some(mut process) = self.servers[node].process.take() {
-            // This closes the standard input first, on which the node shuts down.
-            let status = process.0.wait()?;
+        if let Some(process) = self.servers[node].process.take() {
+            process.close_stdin();
+            let status = process.wait_for_exit(TIMEOUT).context("a server does not shut down")?;
             ensure!(status.success(), "a server exited with {status}\n{}", tail(&self.servers[node].log, 20));
         }
         self.restart()?;
@@ -203,7 +203,7 @@ impl Servers {
     }
 
     fn wait_for_leader(&self) -> Result<usize> {
-        let deadline = Instant::now() + START_TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(leader) = self.servers.iter().position(Server::is_leader) {
                 return Ok(leader);
@@ -219,23 +219,7 @@ impl Servers {
     }
 
     /// Fails if a server has exited by itself.
-    pub(super) fn check(&mut self) -> Result<()> {
-        for Server { process, log, .. } in &mut self.servers {
-            if let Some(Process(child)) = process
-                && let Some(status) = child.try_wait()?
-            {
-                bail!("a server exited with {status}\n{}", tail(log, 20));
-            }
-        }
-        Ok(())
+    pub(super) fn check(&self) -> Result<()> {
+        Ok(self.servers.iter().filter_map(|server| server.process.as_ref()).try_for_each(Process::check)?)
     }
-}
-
-/// Returns free ports below those of outgoing connections, so that a killed node's ports are still free at its restart.
-fn free_ports(count: usize) -> Result<Vec<u16>> {
-    let first = 12_000 + (process::id().wrapping_mul(997) % 18_000) as u16;
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    let ports: Vec<u16> = (first..32_000).filter(is_free).take(count).collect();
-    ensure!(ports.len() == count, "too few free ports from {first} to 32000");
-    Ok(ports)
 }

@@ -100,18 +100,7 @@ impl Client {
 
     /// Returns whether the node is the leader.
     pub(crate) async fn leads(&mut self) -> Result<bool, Failure> {
-        Ok(self.status().await?.role() == pb::Role::Leader)
-    }
-
-    /// Returns the status of the node.
-    pub(crate) async fn status(&mut self) -> Result<pb::StatusResponse, Failure> {
-        Ok(self.cluster.status(StatusRequest {}).await?.into_inner())
-    }
-
-    /// Makes the node take a snapshot. Returns when it is durable.
-    pub(crate) async fn take_snapshot(&mut self) -> Result<(), Failure> {
-        self.cluster.snapshot(pb::TakeSnapshotRequest {}).await?;
-        Ok(())
+        Ok(self.cluster.status(StatusRequest {}).await?.into_inner().role() == pb::Role::Leader)
     }
 }
 
@@ -172,28 +161,6 @@ pub(crate) fn arguments(dir: &Path, storage: &str, peer_ports: &[u16], client_po
     (1..).zip(peer_ports.iter().zip(client_ports)).map(of_node).collect()
 }
 
-/// Returns the arguments of an additional node that joins the cluster, derived from those of the first node. `node` is
-/// its index.
-pub(crate) fn join_arguments(
-    first: &[String],
-    node: usize,
-    peer_port: u16,
-    client_port: u16,
-    dir: &Path,
-) -> Vec<String> {
-    let own = |node: usize| dir.join(format!("n{}", node + 1)).display().to_string();
-    let mut arguments: Vec<String> = first.iter().map(|word| word.replace(&own(0), &own(node))).collect();
-    arguments[1] = format!("/ip4/127.0.0.1/tcp/{peer_port}");
-    for at in 0..arguments.len() {
-        match &*arguments[at] {
-            "--peers" => arguments[at] = "--join".to_owned(),
-            "--api" => arguments[at + 1] = format!("127.0.0.1:{client_port}"),
-            _ => {}
-        }
-    }
-    arguments
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -205,14 +172,5 @@ mod tests {
         let text = arguments[2].join(" ");
         assert!(text.starts_with("serve /ip4/127.0.0.1/tcp/3 --peers /ip4/127.0.0.1/tcp/1,"), "{text}");
         assert!(text.contains("--storage file:/d/n3?state=memory --api 127.0.0.1:6"), "{text}");
-    }
-
-    #[test]
-    fn additional_node_joins_the_members() {
-        let dir = Path::new("/d");
-        let first = arguments(dir, "file:DIR?state=memory", &[1, 2, 3], &[4, 5, 6]).swap_remove(0);
-        let text = join_arguments(&first, 3, 7, 8, dir).join(" ");
-        assert!(text.starts_with("serve /ip4/127.0.0.1/tcp/7 --join /ip4/127.0.0.1/tcp/1,"), "{text}");
-        assert!(text.contains("--storage file:/d/n4?state=memory --api 127.0.0.1:8"), "{text}");
     }
 }

@@ -1,10 +1,16 @@
 //! etcd's processes, and the part of its interface that the benchmark uses.
-//!
-//! The messages are defined here with the field numbers of etcd's documentation. Unused fields are left out.
 
 use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
+use coracle_etcd::pb::{
+    Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op,
+    watch_request::RequestUnion,
+};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,182 +30,6 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 /// Quota of the database. It is larger than all data that a benchmark writes, so that etcd never refuses writes.
 const QUOTA_BYTES: &str = "8589934592";
 
-/// Request that sets a key.
-#[derive(Clone, PartialEq, Message)]
-struct PutRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
-}
-
-/// Header of each response.
-#[derive(Clone, PartialEq, Message)]
-struct ResponseHeader {
-    #[prost(uint64, tag = "2")]
-    member_id: u64,
-    #[prost(int64, tag = "3")]
-    revision: i64,
-}
-
-/// Response to a put.
-#[derive(Clone, PartialEq, Message)]
-struct PutResponse {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
-}
-
-/// Request that reads a key.
-#[derive(Clone, PartialEq, Message)]
-struct RangeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    /// Whether the node may answer from its own data, without a quorum.
-    #[prost(bool, tag = "7")]
-    serializable: bool,
-}
-
-/// A key and its value.
-#[derive(Clone, PartialEq, Message)]
-struct KeyValue {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "5")]
-    value: Bytes,
-}
-
-/// Response to a read.
-#[derive(Clone, PartialEq, Message)]
-struct RangeResponse {
-    #[prost(message, repeated, tag = "2")]
-    kvs: Vec<KeyValue>,
-}
-
-/// Condition of a transaction.
-#[derive(Clone, PartialEq, Message)]
-struct Compare {
-    /// Required result of the comparison: 1 for greater.
-    #[prost(int32, tag = "1")]
-    result: i32,
-    /// Compared field of the key: 1 for the revision that created it, which is 0 for an absent key.
-    #[prost(int32, tag = "2")]
-    target: i32,
-    #[prost(bytes = "bytes", tag = "3")]
-    key: Bytes,
-    /// Value to compare with.
-    #[prost(int64, optional, tag = "5")]
-    create_revision: Option<i64>,
-}
-
-/// Operation of a transaction.
-#[derive(Clone, PartialEq, Message)]
-struct RequestOp {
-    #[prost(message, optional, tag = "2")]
-    put: Option<PutRequest>,
-}
-
-/// Request for a transaction.
-#[derive(Clone, PartialEq, Message)]
-struct TxnRequest {
-    #[prost(message, repeated, tag = "1")]
-    compare: Vec<Compare>,
-    /// Operations if all conditions hold.
-    #[prost(message, repeated, tag = "2")]
-    success: Vec<RequestOp>,
-}
-
-/// Response to a transaction.
-#[derive(Clone, PartialEq, Message)]
-struct TxnResponse {
-    /// Whether all conditions held.
-    #[prost(bool, tag = "2")]
-    succeeded: bool,
-}
-
-/// Request for a watch.
-#[derive(Clone, PartialEq, Message)]
-struct WatchCreateRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    range_end: Bytes,
-}
-
-/// Request on a stream of watches.
-#[derive(Clone, PartialEq, Message)]
-struct WatchRequest {
-    #[prost(message, optional, tag = "1")]
-    create: Option<WatchCreateRequest>,
-}
-
-/// Change of a key.
-#[derive(Clone, PartialEq, Message)]
-struct Event {
-    #[prost(message, optional, tag = "2")]
-    kv: Option<KeyValue>,
-}
-
-/// Message for a watch.
-#[derive(Clone, PartialEq, Message)]
-struct WatchResponse {
-    #[prost(int64, tag = "2")]
-    watch_id: i64,
-    /// Whether the message reports the beginning of the watch.
-    #[prost(bool, tag = "3")]
-    created: bool,
-    /// Whether the message reports the end of the watch.
-    #[prost(bool, tag = "4")]
-    canceled: bool,
-    #[prost(message, repeated, tag = "11")]
-    events: Vec<Event>,
-}
-
-/// Request for a lease.
-#[derive(Clone, PartialEq, Message)]
-struct LeaseGrantRequest {
-    /// Time to live, in seconds.
-    #[prost(int64, tag = "1")]
-    ttl: i64,
-}
-
-/// Response to the request for a lease.
-#[derive(Clone, PartialEq, Message)]
-struct LeaseGrantResponse {
-    #[prost(int64, tag = "2")]
-    id: i64,
-}
-
-/// Request to renew a lease.
-#[derive(Clone, PartialEq, Message)]
-struct LeaseKeepAliveRequest {
-    #[prost(int64, tag = "1")]
-    id: i64,
-}
-
-/// Response to a renewal.
-#[derive(Clone, PartialEq, Message)]
-struct LeaseKeepAliveResponse {
-    #[prost(int64, tag = "2")]
-    id: i64,
-    /// Time to live in seconds, or 0 if the lease does not exist.
-    #[prost(int64, tag = "3")]
-    ttl: i64,
-}
-
-/// Request for the status of a node.
-#[derive(Clone, PartialEq, Message)]
-struct StatusRequest {}
-
-/// Status of a node.
-#[derive(Clone, PartialEq, Message)]
-struct StatusResponse {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
-    /// Member ID of the leader, or 0 if it is unknown.
-    #[prost(uint64, tag = "4")]
-    leader: u64,
-}
-
 /// A client of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Client(Grpc<Channel>);
@@ -210,29 +40,35 @@ impl Client {
     }
 
     pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        let _: PutResponse = self.call(PUT, PutRequest { key, value }).await?;
+        let _: PutResponse = self.call(PUT, PutRequest { key, value, ..PutRequest::default() }).await?;
         Ok(())
     }
 
     /// Sets at most 128 keys in one transaction.
     pub(crate) async fn put_all(&mut self, rows: impl Iterator<Item = (Bytes, Bytes)>) -> Result<(), Failure> {
-        let success = rows.map(|(key, value)| RequestOp { put: Some(PutRequest { key, value }) }).collect();
-        let _: TxnResponse = self.call(TXN, TxnRequest { compare: Vec::new(), success }).await?;
+        let success = rows.map(|(key, value)| put_op(key, value)).collect();
+        let _: TxnResponse = self.call(TXN, TxnRequest { success, ..TxnRequest::default() }).await?;
         Ok(())
     }
 
     /// Puts a key if it exists. Returns an error if it does not.
     pub(crate) async fn put_existing(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        let exists = Compare { result: 1, target: 1, key: key.clone(), create_revision: Some(0) };
-        let put = RequestOp { put: Some(PutRequest { key, value }) };
-        let outcome: TxnResponse = self.call(TXN, TxnRequest { compare: vec![exists], success: vec![put] }).await?;
+        let exists = Compare {
+            result: CompareResult::Greater.into(),
+            target: CompareTarget::Create.into(),
+            key: key.clone(),
+            range_end: Bytes::new(),
+            target_union: Some(TargetUnion::CreateRevision(0)),
+        };
+        let txn = TxnRequest { compare: vec![exists], success: vec![put_op(key, value)], failure: Vec::new() };
+        let outcome: TxnResponse = self.call(TXN, txn).await?;
         if outcome.succeeded { Ok(()) } else { Err("a conditional put failed".into()) }
     }
 
     /// Grants a lease, and returns its ID.
     pub(crate) async fn grant(&mut self, ttl: Duration) -> Result<u64, Failure> {
         let granted: LeaseGrantResponse =
-            self.call(LEASE_GRANT, LeaseGrantRequest { ttl: ttl.as_secs() as i64 }).await?;
+            self.call(LEASE_GRANT, LeaseGrantRequest { ttl: ttl.as_secs() as i64, id: 0 }).await?;
         Ok(granted.id as u64)
     }
 
@@ -250,7 +86,8 @@ impl Client {
         let first = Bytes::from_static(b"\0");
         let request = |end: &Option<Bytes>| {
             let range_end = end.as_ref().unwrap_or(&first).clone();
-            WatchRequest { create: Some(WatchCreateRequest { key: first.clone(), range_end }) }
+            let create = WatchCreateRequest { key: first.clone(), range_end, ..WatchCreateRequest::default() };
+            WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
         };
         let requests = ends.iter().map(request).collect();
         let mut events = Events(self.stream(WATCH, ends.len(), requests).await?);
@@ -264,7 +101,8 @@ impl Client {
 
     /// Returns the length of the value.
     pub(crate) async fn get(&mut self, key: Bytes, is_stale: bool) -> Result<Option<usize>, Failure> {
-        let found: RangeResponse = self.call(RANGE, RangeRequest { key, serializable: is_stale }).await?;
+        let request = RangeRequest { key, serializable: is_stale, ..RangeRequest::default() };
+        let found: RangeResponse = self.call(RANGE, request).await?;
         Ok(found.kvs.first().map(|found| found.value.len()))
     }
 
@@ -306,6 +144,10 @@ impl Client {
         let codec: ProstCodec<Q, A> = ProstCodec::default();
         Ok(self.0.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?.into_inner())
     }
+}
+
+fn put_op(key: Bytes, value: Bytes) -> RequestOp {
+    RequestOp { request: Some(request_op::Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })) }
 }
 
 /// Stream of requests and responses.
@@ -392,22 +234,6 @@ pub(crate) fn arguments(dir: &Path, peer_ports: &[u16], client_ports: &[u16]) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn messages_have_the_documented_bytes() {
-        let put = PutRequest { key: "k".into(), value: "v".into() };
-        assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v");
-        let range = RangeRequest { key: "k".into(), serializable: true };
-        assert_eq!(range.encode_to_vec(), b"\x0a\x01k\x38\x01");
-        let found = RangeResponse::decode(&b"\x12\x06\x0a\x01k\x2a\x01v\x20\x01"[..]).unwrap();
-        assert_eq!(found.kvs[0].value, "v");
-        let exists = Compare { result: 1, target: 1, key: "k".into(), create_revision: Some(0) };
-        let txn = TxnRequest { compare: vec![exists], success: vec![RequestOp { put: Some(put) }] };
-        let bytes = b"\x0a\x09\x08\x01\x10\x01\x1a\x01k\x28\0\x12\x08\x12\x06\x0a\x01k\x12\x01v";
-        assert_eq!(txn.encode_to_vec(), bytes);
-        let event = WatchResponse::decode(&b"\x10\x02\x5a\x05\x12\x03\x0a\x01k"[..]).unwrap();
-        assert_eq!((event.watch_id, &event.events[0].kv.as_ref().unwrap().key[..]), (2, &b"k"[..]));
-    }
 
     #[test]
     fn each_node_gets_the_addresses_of_all() {

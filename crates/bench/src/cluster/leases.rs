@@ -43,7 +43,7 @@ pub(super) async fn run(system: &System, timing: Timing) -> Result<Sample, Failu
     for (client, leases) in clients.into_iter().zip(leases.chunks(LEASES / CLIENTS)) {
         tasks.spawn_local(renew(client, leases.to_vec(), Rc::clone(&recorder)));
     }
-    Ok(meter::measure(system, leader, tasks, &recorder, timing.warm_up, timing.wait_for_window()).await?.0)
+    meter::measure(system, leader, tasks, &recorder, timing).await
 }
 
 async fn grant(system: &System, leader: usize) -> Result<Vec<u64>, Failure> {

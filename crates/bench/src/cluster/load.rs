@@ -83,19 +83,6 @@ impl Data {
 
 /// Runs a load on the leader.
 pub(crate) async fn run(system: &System, load: Load, timing: Timing) -> Result<Sample, Failure> {
-    let (mut sample, ()) = run_during(system, load, timing.warm_up, timing.wait_for_window()).await?;
-    let operations = sample.per_second * timing.window.as_secs_f64();
-    sample.cpu += meter::deferred_cpu(system).await?.as_secs_f64() / operations;
-    Ok(sample)
-}
-
-/// Runs a load on the leader. After the warm-up, measures it until `what` ends.
-pub(crate) async fn run_during<T>(
-    system: &System,
-    load: Load,
-    warm_up: Duration,
-    what: impl Future<Output = Result<T, Failure>>,
-) -> Result<(Sample, T), Failure> {
     let leader = system.wait_until_ready().await?;
     let connections = load.clients.min(CONNECTIONS);
     let clients = match load.work {
@@ -112,7 +99,10 @@ pub(crate) async fn run_during<T>(
     for client in clients {
         tasks.spawn_local(run_client(client, Rc::clone(&shared)));
     }
-    meter::measure(system, leader, tasks, &shared.recorder, warm_up, what).await
+    let mut sample = meter::measure(system, leader, tasks, &shared.recorder, timing).await?;
+    let operations = sample.per_second * timing.window.as_secs_f64();
+    sample.cpu += meter::deferred_cpu(system).await?.as_secs_f64() / operations;
+    Ok(sample)
 }
 
 async fn run_client(mut client: Client, shared: Rc<Shared>) -> Result<(), Failure> {

@@ -25,14 +25,6 @@ pub(crate) struct Timing {
     pub(crate) window: Duration,
 }
 
-impl Timing {
-    /// Waits for the duration of the window.
-    pub(crate) async fn wait_for_window(self) -> Result<(), Failure> {
-        time::sleep(self.window).await;
-        Ok(())
-    }
-}
-
 /// Result of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
@@ -81,22 +73,21 @@ impl Recorder {
     }
 }
 
-/// Measures running tasks after the warm-up, until `what` ends.
-pub(crate) async fn measure<T>(
+/// Measures running tasks for one window, after the warm-up.
+pub(crate) async fn measure(
     system: &System,
     leader: usize,
     mut tasks: JoinSet<Result<(), Failure>>,
     recorder: &Recorder,
-    warm_up: Duration,
-    what: impl Future<Output = Result<T, Failure>>,
-) -> Result<(Sample, T), Failure> {
-    time::sleep(warm_up).await;
+    timing: Timing,
+) -> Result<Sample, Failure> {
+    time::sleep(timing.warm_up).await;
     let meter = Meter::start(system)?;
     recorder.is_measuring.set(true);
-    let done = what.await;
+    time::sleep(timing.window).await;
     // A short window can end before a slow server has completed an operation.
     let deadline = Instant::now() + EXTENSION_MAX;
-    while done.is_ok() && recorder.latencies.borrow().is_empty() && Instant::now() < deadline {
+    while recorder.latencies.borrow().is_empty() && Instant::now() < deadline {
         time::sleep(Duration::from_millis(1)).await;
     }
     recorder.is_measuring.set(false);
@@ -105,7 +96,7 @@ pub(crate) async fn measure<T>(
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
-    Ok((metered.sample(&recorder.latencies.borrow(), system.memory(leader)?)?, done?))
+    metered.sample(&recorder.latencies.borrow(), system.memory(leader)?)
 }
 
 /// Waits until the servers are idle after a load, and returns the CPU time that they used meanwhile, for example to

@@ -4,12 +4,15 @@ use std::{
     cell::Cell,
     ffi::OsString,
     io,
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
+    process::Command,
     rc::Rc,
     time::Duration,
 };
 
 use bytes::Bytes;
+use coracle_test_kit::{ports, process::Process};
 use tempfile::TempDir;
 use tokio::{
     sync::OnceCell,
@@ -19,7 +22,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{
     Failure, coracle, etcd, redis,
-    servers::{Server, free_ports},
     usage::{self, Usage},
 };
 
@@ -60,7 +62,7 @@ impl Kind {
 
     /// Returns the first line of the program's `--version`.
     pub(crate) fn version(&self) -> Result<String, Failure> {
-        let output = std::process::Command::new(self.program()?).arg("--version").output()?;
+        let output = Command::new(self.program()?).arg("--version").output()?;
         Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
     }
 
@@ -82,7 +84,7 @@ impl Kind {
 #[derive(Debug)]
 pub(crate) struct System {
     pub(crate) kind: Kind,
-    servers: Vec<Server>,
+    servers: Vec<Process>,
     /// Address of each node for clients.
     endpoints: Vec<String>,
     /// Port on which each of the first nodes listens for its peers.
@@ -138,7 +140,7 @@ impl System {
         relays: Option<&[u16]>,
         dir: TempDir,
     ) -> Result<System, Failure> {
-        let ports = free_ports(nodes * 2)?;
+        let ports = ports::several(nodes * 2)?;
         let (peer_ports, clients) = ports.split_at(nodes);
         let peers = relays.unwrap_or(peer_ports);
         let mut arguments = match kind {
@@ -166,18 +168,21 @@ impl System {
         Ok(system)
     }
 
-    fn spawn_node(&self, node: usize) -> Result<Server, Failure> {
-        Ok(Server::start(&self.kind.program()?, &self.arguments[node], self.log_path(node))?)
+    fn spawn_node(&self, node: usize) -> Result<Process, Failure> {
+        let mut command = Command::new(self.kind.program()?);
+        // In its own process group, the server does not get Ctrl-C. This process does, and then stops the server.
+        command.args(&self.arguments[node]).process_group(0);
+        Ok(Process::start_guarded(&mut command, &self.log_path(node))?)
     }
 
     /// Returns each node's process ID, and the port on which it listens for its peers.
     pub(crate) fn peer_listeners(&self) -> Vec<(u32, u16)> {
-        self.servers.iter().map(Server::pid).zip(self.peer_ports.iter().copied()).collect()
+        self.servers.iter().map(Process::pid).zip(self.peer_ports.iter().copied()).collect()
     }
 
     /// Kills a node.
     pub(crate) fn stop(&mut self, node: usize) {
-        self.servers[node].stop();
+        self.servers[node].kill_and_wait();
     }
 
     /// Kills a node, and starts it again with the same directory.
@@ -185,17 +190,6 @@ impl System {
         self.stop(node);
         self.servers[node] = self.spawn_node(node)?;
         Ok(())
-    }
-
-    /// Starts an additional node that joins the cluster. Returns its index.
-    pub(crate) fn add_node(&mut self) -> Result<usize, Failure> {
-        let ports = free_ports(2)?;
-        let node = self.arguments.len();
-        self.arguments.push(coracle::join_arguments(&self.arguments[0], node, ports[0], ports[1], self.dir.path()));
-        self.endpoints.push(format!("127.0.0.1:{}", ports[1]));
-        let server = self.spawn_node(node)?;
-        self.servers.push(server);
-        Ok(node)
     }
 
     /// Returns the directory with the data of all nodes.
@@ -233,7 +227,7 @@ impl System {
 
     /// Returns an error if a server has ended.
     pub(crate) fn check(&self) -> io::Result<()> {
-        self.servers.iter().try_for_each(Server::check)
+        self.servers.iter().try_for_each(Process::check)
     }
 
     /// Returns the index of the leader.
@@ -308,7 +302,7 @@ impl System {
 
     /// Returns the resources that all processes have used.
     pub(crate) fn usage(&self) -> io::Result<Usage> {
-        let pids: Vec<u32> = self.servers.iter().map(Server::pid).collect();
+        let pids: Vec<u32> = self.servers.iter().map(Process::pid).collect();
         Usage::read(&pids)
     }
 
@@ -329,7 +323,7 @@ impl System {
 
     fn pids_from(&self, leader: usize) -> impl Iterator<Item = u32> {
         let (before, from) = self.servers.split_at(leader);
-        from.iter().chain(before).map(Server::pid)
+        from.iter().chain(before).map(Process::pid)
     }
 }
 

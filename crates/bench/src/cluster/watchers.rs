@@ -71,7 +71,7 @@ pub(super) async fn run(system: &System, watchers: usize, ranges: Ranges, timing
     let writers = system.clients(leader, writers, CONNECTIONS.min(writers)).await?;
     let mut tasks = JoinSet::new();
     tasks.spawn_local(write(writers, watching, Rc::clone(&events)));
-    Ok(meter::measure(system, leader, tasks, &events.recorder, timing.warm_up, timing.wait_for_window()).await?.0)
+    meter::measure(system, leader, tasks, &events.recorder, timing).await
 }
 
 /// Receives events until the task is aborted. There is a watch for each upper bound.

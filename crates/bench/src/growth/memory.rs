@@ -127,7 +127,7 @@ fn growth(seen: &[MemorySample]) -> Option<f64> {
 }
 
 /// Returns the disk space of all files in a directory.
-pub(super) fn size(folder: &Path) -> io::Result<u64> {
+fn size(folder: &Path) -> io::Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut sum = 0;
     for entry in fs::read_dir(folder)? {

@@ -3,18 +3,14 @@
 //! The test needs etcd 3.5 in `CORACLE_TEST_ETCD`, and is skipped otherwise. `CORACLE_TEST_SEED` selects the first
 //! seed, and `CORACLE_TEST_FACTOR` multiplies their number.
 
-use std::{
-    env,
-    net::TcpListener,
-    process::{Child, Command, Stdio},
-    time::Duration,
-};
+use std::{env, net::SocketAddr, process::Command, time::Duration};
 
 use bytes::Bytes;
 use coracle_etcd::{
     Client,
     pb::{self, compare::TargetUnion, request_op::Request, response_op::Response},
 };
+use coracle_test_kit::{ports, process::Process};
 use coracle_test_scope::quick_or_full;
 use fastrand::Rng;
 use tempfile::TempDir;
@@ -23,33 +19,29 @@ use tonic::Status;
 
 use crate::common::{DEADLINE, Etcd, Watch, all, bytes, compact, connect, put, range, revision, watch_all};
 
-struct RealEtcd(Child, TempDir);
+struct RealEtcd(Process, TempDir);
 
 impl RealEtcd {
     async fn start(program: &str) -> (RealEtcd, Client) {
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [address, peer] = listeners.map(|listener| listener.local_addr().unwrap());
-        let (url, peer, directory) =
-            (format!("http://{address}"), format!("http://{peer}"), tempfile::tempdir().unwrap());
+        let address = SocketAddr::from(([127, 0, 0, 1], ports::free()));
+        let url = format!("http://{address}");
+        let peer = format!("http://127.0.0.1:{}", ports::free());
+        let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new(program);
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
         command.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
-        command.arg("--unsafe-no-fsync").arg("--data-dir").arg(directory.path()).stderr(Stdio::null());
-        let (etcd, client) = (RealEtcd(command.spawn().unwrap(), directory), connect(address));
+        command.arg("--unsafe-no-fsync").arg("--data-dir").arg(directory.path().join("data"));
+        let etcd = RealEtcd(Process::start_guarded(&mut command, &directory.path().join("log")).unwrap(), directory);
+        let client = connect(address);
         let mut attempts = interval(Duration::from_millis(20));
         let ready = async {
             while range(&client, all()).await.is_err() {
+                etcd.0.check().unwrap();
                 attempts.tick().await;
             }
         };
         timeout(DEADLINE, ready).await.unwrap_or_else(|_| panic!("etcd does not start in {:?}", etcd.1));
         (etcd, client)
-    }
-}
-
-impl Drop for RealEtcd {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
     }
 }
 

@@ -1,22 +1,16 @@
 //! Servers for tests, and a client that shows replies as text.
 
-use std::{
-    io,
-    net::SocketAddr,
-    path::Path,
-    process::{Child, Command, Stdio},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, net::SocketAddr, path::Path, process::Command, sync::Arc, time::Duration};
 
 use coracle_level::{MemoryKv, store::Kv};
 use coracle_redis::{Options, serve};
+use coracle_test_kit::redis::Redis;
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 /// Deadline for every condition that a test waits for.
@@ -117,34 +111,22 @@ impl Client {
 
 /// A real Redis server, which listens on a socket in a directory of its own. It is killed when this is dropped.
 pub(crate) struct RedisServer {
-    directory: TempDir,
-    process: Child,
+    server: Redis,
+    _directory: TempDir,
 }
 
 impl RedisServer {
     pub(crate) fn start() -> RedisServer {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new(coracle_test_scope::redis_server());
-        command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(directory.path().join("socket"));
         // Scripts compare strings in the server's locale.
         command.env("LC_ALL", "C");
-        command.arg("--dir").arg(directory.path()).stdin(Stdio::null()).stdout(Stdio::null());
-        let process = command.spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
-        RedisServer { directory, process }
+        let server = Redis::start(command, directory.path(), &directory.path().join("socket"), &[]);
+        RedisServer { server: server.unwrap_or_else(|error| panic!("{error}")), _directory: directory }
     }
 
-    /// Connects to the server as soon as it listens.
     pub(crate) async fn connect(&self) -> Client {
-        let socket = self.directory.path().join("socket");
-        let connected = async {
-            loop {
-                match connect_unix(&socket).await {
-                    Ok(stream) => break stream,
-                    Err(_) => sleep(Duration::from_millis(2)).await,
-                }
-            }
-        };
-        Client::new(timeout(DEADLINE, connected).await.expect("the Redis server does not listen"))
+        Client::new(connect_unix(self.server.socket()).await.unwrap())
     }
 }
 
@@ -157,14 +139,6 @@ async fn connect_unix(socket: &Path) -> io::Result<tokio::net::UnixStream> {
 #[cfg(not(unix))]
 async fn connect_unix(_: &Path) -> io::Result<TcpStream> {
     Err(io::ErrorKind::Unsupported.into())
-}
-
-impl Drop for RedisServer {
-    fn drop(&mut self) {
-        // The process may have ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }
 
 /// Waits until a field of `INFO clients` has a value.

@@ -8,6 +8,7 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 
+use coracle_test_kit::{ports, process::Process as Server};
 use coracle_test_scope::{has_redis, redis_server, require};
 use coracle_wait::wait_until;
 use redis::{Connection, FromRedisValue, Value};
@@ -62,18 +63,18 @@ impl Drop for Process {
     }
 }
 
-fn start_redis() -> (Port, (Process, TempDir)) {
+fn start_redis() -> (Port, (Server, TempDir)) {
     // Another process can take the port before the server does, which then exits.
     for _ in 0..10 {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (directory, mut command) = (tempfile::tempdir().unwrap(), Command::new(redis_server()));
-        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", "", "--databases", "20"]);
+        let port = ports::free().to_string();
+        let directory = tempfile::tempdir().unwrap();
+        let mut command = Command::new(redis_server());
+        command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--databases", "20"]);
         command.args(["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes", "--dir"]);
-        let child = command.arg(directory.path()).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let mut process = Process(child.unwrap());
-        let mut log = BufReader::new(process.0.stdout.as_mut().unwrap()).lines();
-        if log.any(|line| line.unwrap().contains("Ready to accept connections")) {
-            return (Port::connect(&address.to_string()).unwrap(), (process, directory));
+        let server = Server::start_guarded(command.arg(directory.path()), &directory.path().join("log")).unwrap();
+        let is_ready = || server.output().contains("Ready to accept connections").then_some(());
+        if server.wait_for("Redis is ready", coracle_wait::TIMEOUT, is_ready).is_ok() {
+            return (Port::connect(&format!("127.0.0.1:{port}")).unwrap(), (server, directory));
         }
     }
     panic!("the Redis server does not start");

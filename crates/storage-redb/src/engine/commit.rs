@@ -147,7 +147,6 @@ impl Shared {
             }
             group.apply_commit(if next_chunk.is_none() { buffers.len() } else { 0 });
         }
-        // `cargo xtask bench flush` reads these fields.
         let place = self.database.place();
         tracing::debug!(%place, took_us = begun.elapsed().as_micros(), "committed key-value data");
         Ok(())

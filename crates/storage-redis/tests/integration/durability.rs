@@ -3,9 +3,9 @@
 use std::{net::TcpListener, os::unix::net::UnixStream, time::Duration};
 
 use crate::common::{
-    Server, options,
-    proxy::Proxy,
-    url_of,
+    Server,
+    network::Network,
+    options, url_of,
     writer::{append, assert_stopped, checked, weaker, write},
 };
 use coracle_storage::{Durability, StorageError, Store};
@@ -111,9 +111,9 @@ fn open_waits_for_first_append_only_file() {
 fn version_that_hides_failed_syncs_has_lower_durability() {
     require!(has_redis());
     let server = Server::start();
-    let proxy = Proxy::start(&server.dir.path().join("proxy.sock"), &server.socket());
-    let url = url_of(proxy.socket(), "n1");
-    proxy.change_version("6.0");
+    let network = Network::to(&server, "proxy.sock");
+    let url = network.url("n1");
+    network.change_version("6.0");
     match RedisStore::open(&url, options()) {
         Err(StorageError::Invalid(text)) => assert!(text.contains("use Redis 6.2 or later"), "{text}"),
         other => panic!("{other:?}"),
@@ -121,7 +121,7 @@ fn version_that_hides_failed_syncs_has_lower_durability() {
     assert_eq!(RedisStore::open(&url, weaker()).unwrap().durability(), Durability::ProcessCrash);
     // The namespace exists now, so it still opens.
     assert_eq!(RedisStore::open(&url, options()).unwrap().durability(), Durability::ProcessCrash);
-    proxy.change_version("6.2");
+    network.change_version("6.2");
     assert_eq!(RedisStore::open(&url, options()).unwrap().durability(), Durability::PowerLoss);
 }
 

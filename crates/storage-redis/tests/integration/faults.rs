@@ -6,9 +6,9 @@ use std::{
 };
 
 use crate::common::{
-    DEADLINE, Server, options,
-    proxy::Proxy,
-    url_of,
+    DEADLINE, Server,
+    network::Network,
+    options,
     writer::{GROUP, Writer, append, assert_lost, assert_stopped, checked, data, weaker, write},
 };
 use coracle_core::{Entry, EntryBatch, Index, LogRead, NodeId, Term};
@@ -317,17 +317,16 @@ fn compacted_rows_are_deleted_in_portions() {
 fn c18_write_with_lost_reply_is_applied_once() {
     require!(has_redis());
     let server = Server::start();
-    let socket = server.dir.path().join("proxy.sock");
-    let proxy = Proxy::start(&socket, &server.socket());
-    let store = RedisStore::open(&url_of(proxy.socket(), "n1"), options()).unwrap();
+    let network = Network::to(&server, "proxy.sock");
+    let store = RedisStore::open(&network.url("n1"), options()).unwrap();
     let kv = store.kv(GROUP).unwrap();
     for index in 1..=10 {
-        proxy.drop_replies(2, b"entry ");
+        network.drop_replies(2, "entry ");
         write(&store, index);
-        proxy.drop_replies(1, b"value ");
+        network.drop_replies(1, "value ");
         kv.write(vec![KvOp::Put("key".into(), format!("value {index}").into())], Index(index)).unwrap();
     }
-    assert_eq!(proxy.dropped_replies(), 30);
+    assert_eq!(network.dropped_replies(), 30);
     assert_eq!(checked(&*store.log()), 10);
     let lanes = server.ask(&["HMGET", "coracle:{n1}:lanes", "log", "kv:1"]);
     assert_eq!(lanes, "*2\r\n$2\r\n10\r\n$2\r\n10\r\n", "each write must be applied once");

@@ -8,9 +8,9 @@ use std::{
 };
 
 use crate::common::{
-    DEADLINE, Server, TAKEOVER, options,
-    proxy::Proxy,
-    url_of,
+    DEADLINE, Server, TAKEOVER,
+    network::Network,
+    options,
     writer::{GROUP, Writer, append, assert_stopped, checked, write},
 };
 use coracle_core::Index;
@@ -22,11 +22,11 @@ use coracle_wait::wait_until;
 /// Takeover time for tests that wait for a takeover.
 const SHORT_TAKEOVER: Duration = Duration::from_millis(500);
 
-/// Opens a store behind a proxy of its own.
-fn open_through_proxy(server: &Server, name: &str, takeover: Duration) -> (RedisStore, Proxy) {
-    let proxy = Proxy::start(&server.dir.path().join(name), &server.socket());
-    let store = RedisStore::open_with_takeover(&url_of(proxy.socket(), "n1"), options(), takeover).unwrap();
-    (store, proxy)
+/// Opens a store behind a proxy of its own. In this order, the store is dropped first.
+fn open_through_proxy(server: &Server, name: &str, takeover: Duration) -> (Network, RedisStore) {
+    let network = Network::to(server, name);
+    let store = RedisStore::open_with_takeover(&network.url("n1"), options(), takeover).unwrap();
+    (network, store)
 }
 
 fn assert_locked(opened: Result<RedisStore, StorageError>) {
@@ -69,18 +69,18 @@ fn server_never_accepts_writes_of_two_stores() {
     let server = Server::start();
     let mut last = 0;
     for round in 0..4 {
-        let (first, proxy) = open_through_proxy(&server, &format!("p{round}"), SHORT_TAKEOVER);
+        let (network, first) = open_through_proxy(&server, &format!("p{round}"), SHORT_TAKEOVER);
         let writer = Writer::start(&first, last + 1);
         writer.wait_for_more(10 + round);
         // This looks like a crash of the holder's machine: the server lists its connections for minutes.
-        proxy.freeze();
+        network.freeze();
         let frozen = Instant::now();
         let second = server.open("n1");
         assert!(frozen.elapsed() >= SHORT_TAKEOVER, "the takeover took only {:?}", frozen.elapsed());
         let taken = checked(&*second.log());
         write(&second, taken + 1);
         // The last write of the first store reaches the server now.
-        proxy.thaw();
+        network.thaw();
         let acknowledged = writer.count();
         assert_stopped(writer.thread.join().unwrap(), "another process");
         assert!(
@@ -98,17 +98,17 @@ fn server_never_accepts_writes_of_two_stores() {
 fn holder_without_renewal_completes_no_request() {
     require!(has_redis());
     let server = Server::start();
-    let (store, proxy) = open_through_proxy(&server, "p", SHORT_TAKEOVER);
+    let (network, store) = open_through_proxy(&server, "p", SHORT_TAKEOVER);
     let writer = Writer::start(&store, 1);
     writer.wait_for_more(10);
     // The takeover time marks renewals. All other requests get a reply.
-    proxy.drop_replies(usize::MAX, format!(" {} ", SHORT_TAKEOVER.as_millis()).as_bytes());
+    network.drop_replies(usize::MAX, &format!(" {} ", SHORT_TAKEOVER.as_millis()));
     let since = Instant::now();
     wait_until("the takeover time", || since.elapsed() > SHORT_TAKEOVER);
     let count = writer.count();
     wait_until("the takeover time again", || since.elapsed() > SHORT_TAKEOVER * 2);
     assert_eq!((writer.count(), writer.thread.is_finished()), (count, false));
-    proxy.drop_replies(0, b"");
+    network.drop_replies(0, "");
     writer.wait_for_more(10);
     let acknowledged = writer.end();
     assert_eq!(checked(&*store.log()), acknowledged);
@@ -118,16 +118,16 @@ fn holder_without_renewal_completes_no_request() {
 fn lost_connections_do_not_shorten_takeover() {
     require!(has_redis());
     let server = Server::start();
-    let (first, proxy) = open_through_proxy(&server, "p", SHORT_TAKEOVER);
+    let (network, first) = open_through_proxy(&server, "p", SHORT_TAKEOVER);
     write(&first, 1);
     // This looks like a restart of a proxy: the connections end, but the process runs.
-    proxy.freeze();
+    network.freeze();
     let frozen = Instant::now();
     server.ask(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
     let second = server.open("n1");
     assert!(frozen.elapsed() >= SHORT_TAKEOVER, "the takeover took only {:?}", frozen.elapsed());
     assert!(!first.may_answer());
-    proxy.thaw();
+    network.thaw();
     assert_stopped(first.log().write(&[append(2)]), "another process");
     assert_eq!(checked(&*second.log()), 1);
     write(&second, 2);
@@ -138,10 +138,10 @@ fn namespace_is_free_as_soon_as_its_holder_on_this_machine_has_ended() {
     require!(coracle_test_scope::is_linux("open stores are marked with abstract sockets"));
     require!(has_redis());
     let server = Server::start();
-    let (store, proxy) = open_through_proxy(&server, "p", Duration::from_secs(1_000));
+    let (network, store) = open_through_proxy(&server, "p", Duration::from_secs(1_000));
     write(&store, 1);
     // This looks like a crash of the holder's process: it releases nothing, and its connections end.
-    proxy.freeze();
+    network.freeze();
     store.close();
     drop(store);
     server.ask(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);

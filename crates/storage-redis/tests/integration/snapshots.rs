@@ -1,6 +1,6 @@
 //! Tests of snapshots with several pieces on a real server.
 
-use crate::common::{Server, options, proxy::Proxy, url_of};
+use crate::common::{Server, network::Network, options};
 use coracle_core::{GroupId, Index, Membership, NodeId, SnapshotMeta, Term};
 use coracle_storage::{SnapshotStore, StorageError, Store};
 use coracle_storage_redis::RedisStore;
@@ -114,16 +114,15 @@ fn p07_damaged_piece_is_detected() {
 fn c18_piece_with_lost_reply_is_stored_once() {
     require!(has_redis());
     let server = Server::start();
-    let socket = server.dir.path().join("proxy.sock");
-    let proxy = Proxy::start(&socket, &server.socket());
-    let store = RedisStore::open(&url_of(proxy.socket(), "n1"), options()).unwrap();
+    let network = Network::to(&server, "proxy.sock");
+    let store = RedisStore::open(&network.url("n1"), options()).unwrap();
     let snapshots = store.snapshots(GROUP).unwrap();
     let data = bytes(2 * PIECE + 5);
     let mut writer = snapshots.begin().unwrap();
-    proxy.drop_replies(2, b"snapshots:1:1");
+    network.drop_replies(2, "snapshots:1:1");
     writer.write(&data).unwrap();
-    proxy.drop_replies(2, b"catalog");
+    network.drop_replies(2, "catalog");
     writer.commit(&meta(1, &data)).unwrap();
-    assert_eq!(proxy.dropped_replies(), 4);
+    assert_eq!(network.dropped_replies(), 4);
     assert_eq!(read_all(&*snapshots, 1), Some(data));
 }

@@ -1,96 +1,49 @@
 //! Copies during which a server fails over, restarts or drops its clients.
 
-use std::{
-    io::{self, Read},
-    net::{Shutdown, TcpStream},
-    sync::Arc,
-    thread,
-};
+use std::{io::Read, net::TcpStream};
 
+use coracle_test_kit::proxy::{Action, Kind, Proxy};
 use parking_lot::Mutex;
 
 use super::*;
 
 mod lost_replies;
 
-/// A proxy's reaction to the bytes that pass through it.
-#[derive(PartialEq)]
-enum Action {
-    Forward,
-    Swallow,
-    Close,
+/// Starts a proxy that lets `rule` decide on all data, and does not tell one side when the other has closed a
+/// connection. Once `rule` has discarded data, the rest in that direction is discarded too.
+fn silent_proxy(server: &str, rule: impl FnMut(&mut Vec<u8>) -> Action + Send + 'static) -> Proxy {
+    let proxy = Proxy::listen(0).unwrap();
+    let rule = Mutex::new(rule);
+    proxy.set_rule(move |packet| match packet.kind {
+        Kind::Open => Action::Forward,
+        Kind::Data if !packet.follows_gap => rule.lock()(&mut packet.bytes),
+        Kind::Data | Kind::End => Action::Discard,
+    });
+    proxy.open(port_of(server));
+    proxy
 }
 
-type Rule = Arc<Mutex<dyn FnMut(&mut Vec<u8>) -> Action + Send>>;
-
-/// A proxy that does not tell its clients when the server has closed a connection.
-struct Proxy {
-    address: String,
-    server: Arc<Mutex<String>>,
-    clients: Arc<Mutex<Vec<TcpStream>>>,
+/// Starts a silent proxy that calls `act` for the first bytes that contain `marker`.
+fn proxy_once(server: &str, marker: &'static str, act: impl FnOnce() -> Action + Send + 'static) -> Proxy {
+    let mut act = Some(act);
+    silent_proxy(server, move |bytes| {
+        act.take_if(|_| find(bytes, marker).is_some()).map_or(Action::Forward, |act| act())
+    })
 }
 
-impl Proxy {
-    fn start(server: &str, rule: impl FnMut(&mut Vec<u8>) -> Action + Send + 'static) -> Proxy {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let server = Arc::new(Mutex::new(server.to_owned()));
-        let clients = Arc::new(Mutex::new(Vec::new()));
-        let proxy = Proxy { address, server: server.clone(), clients: clients.clone() };
-        let rule: Rule = Arc::new(Mutex::new(rule));
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let Ok(upstream) = TcpStream::connect(&*server.lock()) else { continue };
-                clients.lock().push(client.try_clone().unwrap());
-                for ends in [[&client, &upstream], [&upstream, &client]] {
-                    let ends = ends.map(|end| end.try_clone().unwrap());
-                    let rule = rule.clone();
-                    thread::spawn(move || pump(ends, &rule));
-                }
-            }
-        });
-        proxy
-    }
-
-    /// Calls `act` for the first bytes that contain `marker`.
-    fn once(server: &str, marker: &'static str, act: impl FnOnce() -> Action + Send + 'static) -> Proxy {
-        let mut act = Some(act);
-        Proxy::start(server, move |bytes| {
-            act.take_if(|_| find(bytes, marker).is_some()).map_or(Action::Forward, |act| act())
-        })
-    }
-
-    fn close_connections(&self) {
-        self.clients.lock().drain(..).for_each(|client| _ = client.shutdown(Shutdown::Both));
-    }
+fn port_of(address: &str) -> u16 {
+    address.strip_prefix("127.0.0.1:").unwrap().parse().unwrap()
 }
 
 fn find(bytes: &[u8], marker: &str) -> Option<usize> {
     bytes.windows(marker.len()).position(|window| window == marker.as_bytes())
 }
 
-fn pump([mut from, mut to]: [TcpStream; 2], rule: &Rule) -> io::Result<()> {
-    let mut buffer = vec![0; 1 << 16];
-    let mut action = Action::Forward;
-    while let len @ 1.. = from.read(&mut buffer)? {
-        let mut bytes = buffer[..len].to_vec();
-        if action == Action::Forward {
-            action = rule.lock()(&mut bytes);
-        }
-        match action {
-            Action::Forward => to.write_all(&bytes)?,
-            Action::Swallow => {}
-            Action::Close => return from.shutdown(Shutdown::Both).and(to.shutdown(Shutdown::Both)),
-        }
-    }
-    Ok(())
-}
-
 fn wait_for_info(server: &mut Port, text: &str) {
     wait_until(text, || server.query::<String>("INFO").contains(text));
 }
 
-fn start_replica(master: &str) -> (Port, (Process, TempDir)) {
+fn start_replica(master: &str) -> (Port, (Server, TempDir)) {
     let (mut replica, server) = start_redis();
     replica.run(&[&format!("REPLICAOF {}", master.replace(':', " "))]);
     wait_for_info(&mut replica, "master_link_status:up");
@@ -108,10 +61,10 @@ fn silently_restarted_source_fails_the_switch_over_without_another_snapshot() {
     let (source, server) = start_redis();
     let (mut restarted, _server) = start_redis();
     let (port, _node) = start_node();
-    let proxy = Proxy::start(&source.address, |_| Action::Forward);
-    let (importer, ..) = follow_with(&proxy.address, &port.address, &[]);
+    let proxy = silent_proxy(&source.address, |_| Action::Forward);
+    let (importer, ..) = follow_with(&proxy.endpoint(), &port.address, &[]);
     restarted.run(&["SET missed 1"]);
-    proxy.server.lock().clone_from(&restarted.address);
+    proxy.open(port_of(&restarted.address));
     drop(server);
     assert_eq!(switch_over(importer), Some(69));
     assert!(restarted.query::<String>("INFO").contains("sync_full:0"));
@@ -121,7 +74,8 @@ fn silently_restarted_source_fails_the_switch_over_without_another_snapshot() {
 fn switch_over_from_a_lagging_replica_is_incomplete() {
     require!(has_redis());
     let (mut master, _first) = start_redis();
-    let (replica, _second) = start_replica(&Proxy::once(&master.address, "withheld", || Action::Swallow).address);
+    let proxy = proxy_once(&master.address, "withheld", || Action::Discard);
+    let (replica, _second) = start_replica(&proxy.endpoint());
     let (port, _node) = start_node();
     let (importer, ..) = follow_with(&replica.address, &port.address, &["--timeout", "5s"]);
     master.run(&["SET withheld 1"]);
@@ -158,12 +112,12 @@ fn wait_counts_the_import_on_request() {
 #[test]
 fn source_does_not_wait_for_the_import_when_it_shuts_down() {
     require!(has_redis());
-    let (mut source, (mut server, _directory)) = start_redis();
+    let (mut source, (server, _directory)) = start_redis();
     let (port, _node) = start_node();
     let _importer = follow(&source, &port);
     source.run(&["CONFIG SET shutdown-timeout 3600", "SET key 1"]);
-    kill_process(Pid::from_child(&server.0), Signal::TERM).unwrap();
-    wait_until("the source exits", || server.0.try_wait().unwrap().is_some());
+    server.signal("TERM").unwrap();
+    wait_until("the source exits", || server.exit_status().is_some());
 }
 
 #[test]
@@ -172,10 +126,10 @@ fn idle_import_reconnects_only_to_the_same_cluster() {
     for (is_replaced, code) in [(false, 0), (true, 69)] {
         let (mut source, _server) = start_redis();
         let (mut port, _node) = start_node();
-        let proxy = Proxy::start(&port.address, |_| Action::Forward);
-        let (importer, ..) = follow_with(&source.address, &proxy.address, &[]);
-        let other = is_replaced.then(start_node).inspect(|(other, _)| proxy.server.lock().clone_from(&other.address));
-        proxy.close_connections();
+        let proxy = silent_proxy(&port.address, |_| Action::Forward);
+        let (importer, ..) = follow_with(&source.address, &proxy.endpoint(), &[]);
+        let other = is_replaced.then(start_node).inspect(|(other, _)| proxy.open(port_of(&other.address)));
+        proxy.cut();
         source.run(&["SET key 1"]);
         assert_eq!((switch_over(importer), port.query::<bool>("EXISTS key")), (Some(code), other.is_none()));
     }
@@ -188,13 +142,13 @@ fn export_survives_a_lost_source_connection_and_a_failover_of_its_target() {
     let (mut master, _first) = start_redis();
     let (mut replica, _second) = start_replica(&master.address);
     port.run(&["RPUSH first a", "SELECT 2", "RPUSH marker a", "RPUSH third a"]);
-    let source = Proxy::once(&port.address, "marker", || Action::Close);
-    let target = Proxy::once(&master.address.clone(), "marker", move || {
+    let source = proxy_once(&port.address, "marker", || Action::Close);
+    let target = proxy_once(&master.address.clone(), "marker", move || {
         master.run(&["FAILOVER"]);
         wait_for_info(&mut master, "master_link_status:up");
         Action::Forward
     });
-    let (code, _, err) = run(&["export", "redis", &target.address, "--from", &source.address]);
+    let (code, _, err) = run(&["export", "redis", &target.endpoint(), "--from", &source.endpoint()]);
     assert_eq!((code, replica.query::<u64>("LLEN first")), (0, 1), "{err}");
     replica.run(&["SELECT 2"]);
     assert_eq!([replica.query::<u64>("LLEN marker"), replica.query("LLEN third")], [1, 1]);
@@ -210,7 +164,7 @@ fn export_authenticates_again_after_it_was_logged_out() {
     back.run(&["CONFIG SET requirepass secret"]);
     port.run(&["RPUSH first a", "RPUSH marker a"]);
     let mut is_logged_out = false;
-    let proxy = Proxy::start(&back.address, move |bytes| {
+    let proxy = silent_proxy(&back.address, move |bytes| {
         if !is_logged_out && find(bytes, "MULTI").is_some() {
             is_logged_out = true;
             bytes.splice(..0, *b"RESET\r\n");
@@ -220,7 +174,7 @@ fn export_authenticates_again_after_it_was_logged_out() {
         Action::Forward
     });
     let (code, _, err) =
-        run(&["export", "redis", &proxy.address, "--from", &port.address, "--remote-credentials", &password]);
+        run(&["export", "redis", &proxy.endpoint(), "--from", &port.address, "--remote-credentials", &password]);
     assert_eq!((code, back.query::<u64>("LLEN marker")), (0, 1), "{err}");
 }
 
@@ -237,12 +191,12 @@ fn export_to_etcd_survives_a_lost_connection_and_a_revoked_token() {
     node.ok(&["put", "leased", "1", "--lease", node.ok(&["lease", "grant", "1h"]).trim()]);
     let mut change = coracle(&["user", "change", "ada", "--password-file", &password, "--timeout", "60s"]);
     change.args(["--endpoints", &etcd.api, "--credentials", &login]);
-    let revoking = Proxy::once(&etcd.api, "marker", move || {
+    let revoking = proxy_once(&etcd.api, "marker", move || {
         assert!(change.status().unwrap().success());
         Action::Forward
     });
-    let lossy = Proxy::once(&revoking.address, "leased", || Action::Close);
-    node.ok(&["export", "etcd", &lossy.address, "--remote-credentials", &login]);
+    let lossy = proxy_once(&revoking.endpoint(), "leased", || Action::Close);
+    node.ok(&["export", "etcd", &lossy.endpoint(), "--remote-credentials", &login]);
     assert_eq!(etcd.ok(&["get", "leased", "--credentials", &login, "--timeout", "60s"]), "1");
 }
 
@@ -256,11 +210,11 @@ fn export_to_etcd_names_a_key_whose_lease_has_ended_meanwhile() {
     (0..11).for_each(|key| _ = node.ok(&["put", &key.to_string(), &"x".repeat(100_000), "--lease", &late]));
     node.ok(&["put", "marker", "1", "--lease", &late]);
     let mut revoke = coracle(&["lease", "revoke", &early, "--endpoints", &etcd.api]);
-    let proxy = Proxy::once(&etcd.api, "marker", move || {
+    let proxy = proxy_once(&etcd.api, "marker", move || {
         assert!(revoke.status().unwrap().success());
         Action::Forward
     });
-    let (code, _, err) = node.run(&["export", "etcd", &proxy.address]);
+    let (code, _, err) = node.run(&["export", "etcd", &proxy.endpoint()]);
     assert!(code == 65 && err.contains("\"early\": deleted in etcd"), "{code} {err}");
 }
 
@@ -274,7 +228,8 @@ fn import_from_etcd_continues_only_with_the_same_cluster() {
     (0..20).for_each(|_| _ = other.ok(&["put", "other", ""]));
     for (next, expected) in [(&etcd, 0), (&other, 69)] {
         let folder = tempfile::tempdir().unwrap();
-        let members = format!("{},{}", Proxy::once(&etcd.api, "marker", || Action::Close).address, next.api);
+        let proxy = proxy_once(&etcd.api, "marker", || Action::Close);
+        let members = format!("{},{}", proxy.endpoint(), next.api);
         let (code, out, err) =
             run(&["import", "etcd", &members, "--storage", &format!("file:{}", folder.path().display())]);
         assert_eq!((code, out.contains("001 keys")), (expected, expected == 0), "{out}{err}");
@@ -287,8 +242,8 @@ fn backup_starts_again_if_its_stream_breaks() {
     port.script("redis.call('set', 'key', string.rep('x', 500000) .. string.rep('kermar', 3))");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("backup").display().to_string();
-    let proxy = Proxy::once(&node.api, "marker", || Action::Close);
-    let (code, out, err) = run(&["backup", &file, "--endpoints", &proxy.address, "--no-member-refresh"]);
+    let proxy = proxy_once(&node.api, "marker", || Action::Close);
+    let (code, out, err) = run(&["backup", &file, "--endpoints", &proxy.endpoint(), "--no-member-refresh"]);
     assert!(code == 0 && out.contains("1 key"), "{out}{err}");
 }
 

@@ -8,7 +8,6 @@ use coracle_tests::{
     cluster::Cluster,
     network::Network,
     node::Node,
-    ports,
     redis::Redis,
     scope::has_redis,
     state::{self, State},
@@ -66,11 +65,7 @@ fn configure(node: &mut Node, transport: Transport, storage: Storage, redis: Opt
         }
         certs::set_certificate(node, &folder, HOST);
     }
-    let bound = ports::free();
-    while !network.start_proxy(bound, node.peer_port) {
-        node.peer_port = ports::free();
-    }
-    node.extra.extend(["--bind".to_owned(), format!("{HOST}:{bound}")]);
+    network.add(node);
 }
 
 impl TestCluster for Processes {

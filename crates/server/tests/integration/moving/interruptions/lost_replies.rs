@@ -5,7 +5,7 @@ use super::*;
 /// Lets `act` replace the reply that contains `reply`, once a request has contained `request`.
 fn on_reply(server: &str, request: &'static str, reply: &'static str, act: fn(&mut Vec<u8>) -> Action) -> Proxy {
     let mut markers = vec![reply, request];
-    Proxy::start(server, move |bytes| {
+    silent_proxy(server, move |bytes| {
         let is_found = markers.pop_if(|marker| find(bytes, marker).is_some()).is_some();
         if is_found && markers.is_empty() { act(bytes) } else { Action::Forward }
     })
@@ -17,7 +17,7 @@ fn lose_reply(server: &str) -> Proxy {
 }
 
 fn lose_request(server: &str) -> Proxy {
-    Proxy::once(server, "marker", || Action::Close)
+    proxy_once(server, "marker", || Action::Close)
 }
 
 #[track_caller]
@@ -42,11 +42,11 @@ fn unanswered_batch_is_applied_once_in_both_directions() {
         })
     };
     for proxy in [lose_request, lose_reply, reply_unknown] {
-        let (code, out, err) = run(&["import", "redis", &redis.address, "--to", &proxy(&port.address).address]);
+        let (code, out, err) = run(&["import", "redis", &redis.address, "--to", &proxy(&port.address).endpoint()]);
         assert_eq!((code, &*out), (0, "imported 1 key and 1 function library\n"), "{err}");
         expect_only_marker(&mut port);
         redis.run(&["FLUSHALL", "FUNCTION FLUSH"]);
-        let (code, _, err) = run(&["export", "redis", &proxy(&redis.address).address, "--from", &port.address]);
+        let (code, _, err) = run(&["export", "redis", &proxy(&redis.address).endpoint(), "--from", &port.address]);
         assert_eq!(code, 0, "{err}");
         expect_only_marker(&mut redis);
         port.run(&["FLUSHALL", "FUNCTION FLUSH"]);
@@ -98,7 +98,7 @@ fn lost_reply_does_not_hide_a_rejected_key() {
     let (mut port, _node) = start_node();
     source.run(&["RPUSH marker a b c", "SET !redis!x 1"]);
     source.script("redis.call('set', 'reserved', '\\0redis hash\\0')");
-    let (code, _, err) = run(&["import", "redis", &source.address, "--to", &lose_reply(&port.address).address]);
+    let (code, _, err) = run(&["import", "redis", &source.address, "--to", &lose_reply(&port.address).endpoint()]);
     assert!(code == 65 && err.contains("\"!redis!x\": may differ") && err.contains("2 problems"), "{code} {err}");
     expect_only_marker(&mut port);
 }
@@ -108,7 +108,8 @@ fn unanswered_change_is_applied_once_and_no_checkpoint_is_swapped_away() {
     require!(has_redis());
     let (mut source, _server) = start_redis();
     let (mut port, _node) = start_node();
-    let (importer, ..) = follow_with(&source.address, &lose_reply(&port.address).address, &[]);
+    let proxy = lose_reply(&port.address);
+    let (importer, ..) = follow_with(&source.address, &proxy.endpoint(), &[]);
     source.run(&["MULTI", "SET old 1", "FLUSHALL", "RPUSH marker a b c", "SWAPDB 0 1", "EXEC"]);
     assert_eq!((switch_over(importer), port.query::<u64>("DBSIZE")), (Some(0), 0));
     port.run(&["SELECT 1"]);
@@ -124,7 +125,7 @@ fn user_without_rights_to_a_checkpoint_fails_only_if_a_reply_is_lost() {
     for rights in ["resetkeys ~marker", "allkeys -watch"] {
         back.run(&[&format!("ACL SETUSER default {rights}")]);
         let proxy = lose_reply(&back.address);
-        let export = ["export", "redis", &proxy.address, "--from", &port.address, "--overwrite"];
+        let export = ["export", "redis", &proxy.endpoint(), "--from", &port.address, "--overwrite"];
         let (code, _, err) = run(&export);
         assert!(code == 69 && err.contains("cannot tell whether"), "{code} {err}");
         assert_eq!(run(&export).0, 0);
