@@ -1,8 +1,13 @@
 //! Checks that a cluster without faults wastes nothing, however slow its links and disks are.
 
+use std::sync::Arc;
+
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use coracle::client::pb::StatusResponse;
+use coracle::{
+    client::{ClientOptions, pb::StatusResponse},
+    level::Level,
+};
 use fastrand::Rng;
 use futures_util::future::try_join_all;
 
@@ -30,12 +35,22 @@ pub(crate) fn term(clients: &Clients) -> u64 {
     statuses.iter().map(|status| status.term).max().unwrap_or(0)
 }
 
+/// Returns a handle whose writes are neither forwarded nor sent again, however long the links take to carry them.
+fn patient_level(clients: &Clients) -> Result<Level> {
+    let is_leader = |status: &StatusResponse| status.leader_id == Some(status.node_id);
+    let leader = (1..).zip(statuses(clients)?).find(|(_, status)| is_leader(status)).context("no node leads")?.0;
+    let mut options = ClientOptions::default();
+    options.attempt = options.deadline;
+    let _runtime = clients.runtime.enter();
+    Ok(Level::new(Arc::new(clients.native_with(ADMIN, Some(leader), options))))
+}
+
 /// Checks that large values cross each link once, that every node then serves a read at the first attempt, and that
 /// there has been no election since `first_term`.
 pub(crate) fn check(clients: &Clients, network: &Network, first_term: u64, rng: &mut Rng) -> Result<()> {
     let admin = clients.native(ADMIN, None);
-    let db = clients.level(ADMIN, None);
-    // This also finds the leader, so that no follower has to forward the values.
+    let db = eventually("the leader is known", || patient_level(clients));
+    // This opens the connection and the session.
     clients.block_on(db.del("large"))?;
     let began = os::now();
     let bytes_before = network.peer_bytes();

@@ -13,6 +13,7 @@ use crate::{
     network::{Link, Network},
     node::grpc_address,
     os::{self, CLIENTS, Host, Slowdown},
+    probes::Probes,
     shape::{Profile, Shape, millis, pick, up_to},
     trace::{count, note},
     workloads::{Name, Pace},
@@ -82,6 +83,7 @@ pub(crate) struct Faults<'a> {
     pub(crate) network: Arc<Network>,
     pub(crate) clients: Clients,
     pub(crate) pace: Arc<Pace>,
+    pub(crate) probes: &'a Probes,
     pub(crate) rng: Rng,
 }
 
@@ -153,6 +155,9 @@ impl Faults<'_> {
             }
             Lag => {
                 let until = if self.rng.bool() { until } else { os::now() };
+                if self.rng.bool() {
+                    self.start_slow_reads(host, until + COMPACTION_TIMEOUT);
+                }
                 self.lag(host, until);
             }
             Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
@@ -185,6 +190,13 @@ impl Faults<'_> {
             self.pace.burst();
             sleep(up_to(&mut self.rng, millis(10) + self.cluster.shape.link_delay_max * 8));
         }
+    }
+
+    /// Slows down a node's reads, including that of its whole state for a comparison of the replicas.
+    fn start_slow_reads(&self, host: Host, until: Duration) {
+        self.probes.slow_down_reads(host, until);
+        self.administer(Verify, host);
+        sleep(millis(200) + self.cluster.shape.link_delay_max * 8);
     }
 
     /// Cuts a node off from its peers but not its clients. This lasts at least until the leader has compacted its log.

@@ -7,6 +7,8 @@ use std::{
     time::Duration,
 };
 
+use coracle_level::internal::probes as level;
+use coracle_redis::internal::probes as redis;
 use coracle_storage::internal::simulator::{self, Bug, Gap, Mark, Probe, Recheck, Simulator};
 use coracle_storage_redb::internal::probes as redb;
 use fastrand::Rng;
@@ -17,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    os,
+    os::{self, Host},
     shape::{Shape, millis, up_to},
     trace::{count, note},
     workloads::Pace,
@@ -29,6 +31,9 @@ pub(crate) const REACHED: &str = " PROBE ";
 /// Gaps in which only a merge can interfere. They block no request, so every seed with holds widens them.
 const MERGE_GAPS: [Gap; 2] = [redb::VALUES_READ_FOR_MOVE, redb::REWRITE_STEP];
 const MERGE_WAIT: Duration = Duration::from_secs(3);
+/// Gaps in reads that an installed snapshot can overtake.
+const READ_GAPS: [Gap; 3] = [level::LONG_READ_STEP, level::SNAPSHOT_PIECE, redis::ROW_READ];
+const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns the probes of all crates.
 pub(crate) fn all() -> impl Iterator<Item = Probe> {
@@ -71,6 +76,8 @@ struct Holds {
     rng: Rng,
     /// The gaps that this seed widens, and the time from which each may hold a thread again.
     next: BTreeMap<&'static str, Duration>,
+    /// The node whose reads are held at every step, and the time at which that ends.
+    slow_reads: Option<(Host, Duration)>,
 }
 
 impl Probes {
@@ -79,7 +86,7 @@ impl Probes {
         let is_held = |gap: &Gap| rng.u8(..100) < percent || percent > 0 && MERGE_GAPS.contains(gap);
         let gaps = all().filter_map(|probe| if let Probe::Gap(gap) = probe { Some(gap) } else { None });
         let next = gaps.filter(is_held).map(|Gap(name)| (name, Duration::ZERO)).collect();
-        let holds = Mutex::new(Holds { rng, next });
+        let holds = Mutex::new(Holds { rng, next, slow_reads: None });
         let probes = Probes { injected, shape: shape.clone(), pace: OnceLock::new(), holds, reached: Mutex::default() };
         let probes = Box::leak(Box::new(probes));
         simulator::install(probes);
@@ -91,11 +98,19 @@ impl Probes {
         self.pace.get_or_init(|| pace);
     }
 
+    /// Holds a node's reads at every step, so that some are in progress whenever its state is replaced.
+    pub(crate) fn slow_down_reads(&self, host: Host, until: Duration) {
+        self.holds.lock().slow_reads = Some((host, until));
+    }
+
     /// Returns the time for which to hold a thread that has reached `gap`. A pause after each hold keeps a gap on a hot
     /// path from taking the whole seed, while a rare gap is held almost every time. The fewer gaps a seed widens, the
     /// more often it holds each.
     fn draw_hold(&self, gap: Gap) -> Option<Duration> {
-        let Holds { rng, next } = &mut *self.holds.lock();
+        let Holds { rng, next, slow_reads } = &mut *self.holds.lock();
+        if READ_GAPS.contains(&gap) && slow_reads.is_some_and(|(host, until)| host == os::host() && os::now() < until) {
+            return Some(READ_WAIT.mul_f64(rng.f64()));
+        }
         let next = next.get_mut(gap.0).filter(|next| **next <= os::now())?;
         if MERGE_GAPS.contains(&gap) {
             return Some(MERGE_WAIT.mul_f64(rng.f64()));

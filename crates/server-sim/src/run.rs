@@ -79,6 +79,7 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         network: network.clone(),
         clients: clients.clone(),
         pace: pace.clone(),
+        probes,
         rng: rng.fork(),
     };
     thread::scope(|scope| {

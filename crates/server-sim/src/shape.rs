@@ -202,11 +202,11 @@ impl Shape {
         let starts_restored = profile == Profile::Usual && !shape.has_application() && rng.u8(..8) == 0;
         let shape = Shape { first_format, faults, starts_restored, ..shape };
         let shape = Shape { other_stores: shape.choose_stores(rng), ..shape };
-        if profile == Profile::Usual && rng.bool() { shape.unsteady(rng) } else { shape }
+        if profile == Profile::Usual && rng.bool() { shape.with_preemption(rng) } else { shape }
     }
 
     /// Adds short delays to threads and packets.
-    fn unsteady(self, rng: &mut Rng) -> Shape {
+    fn with_preemption(self, rng: &mut Rng) -> Shape {
         let preemption_max = Some(millis(pick(rng, &[4, 8, 16])));
         Shape { preemption_max, congestion_percent: pick(rng, &[15, 25]), ..self }
     }
@@ -233,7 +233,7 @@ impl Shape {
             link_delay_max: millis(pick(rng, &[0, 0, 2])),
             sync_time_max: millis(pick(rng, &[2, 2, 10])),
             workloads: workloads::deal(seed),
-            ..self.unsteady(rng)
+            ..self.with_preemption(rng)
         };
         Shape { faults: faults::choose(&shape, rng), ..shape }
     }

@@ -106,7 +106,10 @@ impl Clients {
 
     /// Returns a client of the native API that starts at `host`, or at any node. It moves on to the leader.
     pub(crate) fn native(&self, user: User, host: Option<Host>) -> Client {
-        let mut options = ClientOptions::default();
+        self.native_with(user, host, ClientOptions::default())
+    }
+
+    pub(crate) fn native_with(&self, user: User, host: Option<Host>, mut options: ClientOptions) -> Client {
         options.credentials = self.secret(user).map(|secret| match self.shape.has_passwords {
             true => Credentials::Password { user: user.0.to_owned(), password: secret },
             false => Credentials::Token(secret),

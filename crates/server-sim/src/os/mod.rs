@@ -113,6 +113,7 @@ pub(crate) fn spawn(host: Host, clock_percent: u32, main: impl FnOnce() + Send +
     let process = with_kernel(|kernel| kernel.scheduler.add_process(host, clock_percent));
     thread::Builder::new().name("main".to_owned()).stack_size(8 << 20).spawn(move || {
         with_kernel(|kernel| kernel.scheduler.move_to(process));
+        simulated(false, preemption::start_thread);
         main();
     })?;
     Ok(process)

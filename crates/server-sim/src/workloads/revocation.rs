@@ -24,6 +24,7 @@ use crate::{
     clients::{
         ADMIN, Clients, Etcd, Failure, Outcome, RECOVERY_TIMEOUT, Redis, STRANGER, User, eventually, prefix_end,
     },
+    os::Host,
     shape::{millis, pick, up_to},
     trace::{count, violation},
 };
@@ -48,12 +49,18 @@ const SUSPECTS: [(User, Loss); 12] = [
     (User("suspectK"), Loss::Role),
     (User("suspectL"), Loss::Role),
 ];
+/// The user who keeps all rights, and so shows that each kind of read can return a secret.
+const WITNESS: User = User("witness");
 /// Number of reads after which a suspect moves to another node.
 const READS_PER_CONNECTION: usize = 20;
 /// Number of reads that a connection begins after its secret is written.
 const LATE_READS: usize = 2;
 /// Number of think times for which a suspect watches its keys.
 const WATCH_FACTOR: u32 = 5;
+/// Numbers of choices for a read in each API.
+const NATIVE_READS: u8 = 8;
+const ETCD_READS: u8 = 3;
+const REDIS_READS: u8 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
@@ -71,7 +78,7 @@ pub(super) struct Revocation {
 
 impl Revocation {
     pub(super) fn new(clients: &Clients) -> Revocation {
-        for (user, _) in SUSPECTS {
+        for user in SUSPECTS.into_iter().map(|(user, _)| user).chain([WITNESS]) {
             let request = SetUserRequest {
                 password: clients.shape.has_passwords.then(|| user.secret()),
                 token: (!clients.shape.has_passwords).then(|| user.secret()),
@@ -122,15 +129,14 @@ impl Workload for Revocation {
         while let Some(&(user, loss)) = SUSPECTS.get(self.round.load(Relaxed)) {
             let clients = client.clients.clone();
             let host = client.redis_host();
+            let watch_time = clients.shape.think_time * WATCH_FACTOR;
             let mut read: Box<dyn FnMut(u8) -> String> = match client.number {
                 1 => {
                     let db = clients.level(user, Some(host));
-                    Box::new(move |choice| read_native(&clients, &db, user, loss, choice))
+                    Box::new(move |choice| read_native(&clients, &db, user, loss, watch_time, choice))
                 }
                 2 if client.shape().has_etcd => match Etcd::connect(&clients, user, host) {
-                    Ok(etcd) => {
-                        Box::new(move |choice| read_etcd(&etcd, user, clients.shape.think_time * WATCH_FACTOR, choice))
-                    }
+                    Ok(etcd) => Box::new(move |choice| read_etcd(&etcd, user, watch_time, choice)),
                     Err(failure) => Box::new(move |_| failure.to_string()),
                 },
                 _ => match Redis::connect(&clients, user, host) {
@@ -159,6 +165,7 @@ impl Workload for Revocation {
     fn check(&self, client: &mut Client) {
         let clients = client.clients.clone();
         let host = client.redis_host();
+        check_witness(&clients, host);
         let loss = pick(&mut client.rng, &[Loss::Role, Loss::Secret, Loss::User]);
         let db = clients.level(GUEST, Some(host));
         let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
@@ -185,6 +192,42 @@ impl Workload for Revocation {
             violation(format_args!("a watch returns {next:?} after revocation ({loss:?})"));
         }
     }
+}
+
+/// Checks that no kind of read always fails, which would hide a leak.
+fn check_witness(clients: &Clients, host: Host) {
+    let writer = clients.level(ADMIN, None);
+    let write = async move {
+        loop {
+            // A watch shows only new writes.
+            writer.put(key(WITNESS), secret(WITNESS)).await.ok();
+            tokio::time::sleep(millis(100)).await;
+        }
+    };
+    let writing = clients.runtime.spawn(write);
+    let db = clients.level(WITNESS, Some(host));
+    let expect_secret = |api: &str, kinds: u8, read: &dyn Fn(u8) -> Outcome<String>| {
+        for choice in 0..kinds {
+            eventually(&format!("read {choice} of the {api} API returns a value"), || {
+                let response = read(choice)?;
+                ensure!(response.contains(&secret(WITNESS)), "the response is {response:.300}");
+                Ok(())
+            });
+        }
+    };
+    let patience = clients.shape.client_timeout;
+    expect_secret("native", NATIVE_READS, &|choice| {
+        Ok(read_native(clients, &db, WITNESS, Loss::Role, patience, choice))
+    });
+    expect_secret("Redis", REDIS_READS, &|choice| {
+        Ok(read_redis(&mut Redis::connect(clients, WITNESS, host)?, WITNESS, Loss::Role, choice))
+    });
+    if clients.shape.has_etcd {
+        expect_secret("etcd", ETCD_READS, &|choice| {
+            Ok(read_etcd(&Etcd::connect(clients, WITNESS, host)?, WITNESS, patience, choice))
+        });
+    }
+    writing.abort();
 }
 
 fn revoke(clients: &Clients, loss: Loss) -> Result<()> {
@@ -224,7 +267,7 @@ fn shown(response: impl Debug) -> String {
 }
 
 /// Reads through the log only if a role is lost, because a log entry is not checked against the credentials.
-fn read_native(clients: &Clients, db: &Level, user: User, loss: Loss, choice: u8) -> String {
+fn read_native(clients: &Clients, db: &Level, user: User, loss: Loss, watch_time: Duration, choice: u8) -> String {
     let key = key(user);
     let watch = async { db.watch(KeyRange::key(&key)).await?.next().await.transpose() };
     let backup = async {
@@ -237,10 +280,10 @@ fn read_native(clients: &Clients, db: &Level, user: User, loss: Loss, choice: u8
         None
     };
     clients.block_on(async {
-        match choice % 8 {
+        match choice % NATIVE_READS {
             0 => shown(db.get_with(ReadAt::Stale, &key).await),
             1 => shown(db.prefix(prefix(user)).collect_all().await),
-            2 => shown(timeout(clients.shape.think_time * WATCH_FACTOR, watch).await),
+            2 => shown(timeout(watch_time, watch).await),
             3 if loss == Loss::Role => {
                 shown(db.transact(Transaction { then: vec![Step::get(&key)], ..Transaction::default() }).await)
             }
@@ -255,7 +298,7 @@ fn read_etcd(etcd: &Etcd, user: User, watch_time: Duration, choice: u8) -> Strin
     let key = prefix(user).into();
     let range_end = prefix_end(&prefix(user)).into();
     let range = pb::RangeRequest { key, range_end, serializable: choice >= 128, ..Default::default() };
-    match choice % 3 {
+    match choice % ETCD_READS {
         0 => shown(etcd.range(range)),
         1 => {
             let success = vec![pb::RequestOp { request: Some(Request::RequestRange(range)) }];
@@ -275,7 +318,7 @@ fn read_redis(redis: &mut Redis, user: User, loss: Loss, choice: u8) -> String {
     let key = key(user);
     let get = "return redis.call('GET', KEYS[1])";
     let scan = format!("redis.call('KEYS', '{}*') {get}", prefix(user));
-    shown(match choice % 5 {
+    shown(match choice % REDIS_READS {
         0 => redis.call(&["GET", &key]),
         1 => redis.call(&["EVAL_RO", get, "1", &key]),
         2 if loss == Loss::Role => redis.call(&["EVAL", get, "1", &key]),

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle::level::{Level, Result, Revision, WriteBatch, history::RangeQuery};
+use coracle::level::{Level, ReadAt, Result, Revision, WriteBatch, history::RangeQuery};
 use coracle_etcd::pb;
 use fastrand::Rng;
 use parking_lot::Mutex;
@@ -19,10 +19,10 @@ use tokio::time::sleep;
 
 use super::{Client, Workload, label, padded};
 use crate::{
-    clients::{ADMIN, Etcd, Failure, Outcome, eventually},
+    clients::{ADMIN, Etcd, Failure, Outcome, Redis, Reply, eventually},
     node::grpc_address,
     os,
-    shape::{Shape, pick, up_to},
+    shape::{Shape, millis, pick, up_to},
     trace::{count, note, violation},
 };
 
@@ -78,6 +78,10 @@ enum Method {
     History,
     /// A range at one node, which may be behind.
     Etcd,
+    /// The same keys with `MGET`.
+    Redis,
+    /// A snapshot that is not renewed, and may expire before it is read.
+    Abandoned,
 }
 
 fn key(number: usize) -> String {
@@ -123,18 +127,38 @@ impl Workload for Values {
             eventually("all values are read", || Ok(self.read(client, 0..self.keys, Method::Scan)?));
         }
         client.move_to(None);
-        let Record { writes, reads, .. } = &mut *self.record.lock();
-        for Read { method, keys, revisions, ended, labels } in reads {
-            count("value ranges checked");
-            for number in keys.clone() {
-                let found = labels.get(&key(number)).cloned();
-                let writes = writes.entry(number).or_default();
-                if !writes.explain(&found, revisions, *ended) {
-                    let key = key(number);
-                    violation(format_args!("{method:?} at {revisions:?} has found {key} = {found:?} after {writes:?}"));
-                }
-            }
+        let record = self.record.lock();
+        record.reads.iter().for_each(|read| record.check(read));
+    }
+}
+
+impl Record {
+    /// Checks that a read has seen all of its keys at one revision.
+    fn check(&self, read: &Read) {
+        count("value ranges checked");
+        let Read { method, revisions, labels, .. } = read;
+        if let Some(number) = self.unexplained_key(read, revisions) {
+            let found = labels.get(&key(number));
+            let writes = self.writes.get(&number);
+            violation(format_args!(
+                "{method:?} at {revisions:?} has found {} = {found:?} after {writes:?}",
+                key(number)
+            ));
         }
+        // A write with an unknown outcome takes effect between two known revisions.
+        let changes = self.revisions.iter().chain([revisions.start()]).flat_map(|revision| [*revision, revision + 1]);
+        let mut candidates = changes.filter(|revision| revisions.contains(revision));
+        if !candidates.any(|revision| self.unexplained_key(read, &(revision..=revision)).is_none()) {
+            violation(format_args!("{method:?} at {revisions:?} has mixed several revisions: {labels:?}"));
+        }
+    }
+
+    /// Returns the first key whose value in a read is from none of these revisions.
+    fn unexplained_key(&self, read: &Read, revisions: &RangeInclusive<u64>) -> Option<usize> {
+        read.keys.clone().find(|number| {
+            let found = read.labels.get(&key(*number)).cloned();
+            !self.writes.get(number).map_or(found.is_none(), |writes| writes.explain(&found, revisions, read.ended))
+        })
     }
 }
 
@@ -233,12 +257,13 @@ impl Values {
 
     /// Most ranges are long enough to be read beside the writes, on another thread.
     fn keep_reading(&self, client: &mut Client) {
-        let quick = if client.shape().has_etcd { Method::Etcd } else { Method::Scan };
-        let all = [Method::Scan, Method::Snapshot, Method::Pin, Method::History];
+        let range = if client.shape().has_etcd { Method::Etcd } else { Method::Scan };
+        let quick = [range, range, Method::Redis];
+        let all = [Method::Scan, Method::Snapshot, Method::Abandoned, Method::Pin, Method::History];
         while client.think(if client.number == WRITERS { 3 } else { 2 }) {
             let len = pick(&mut client.rng, &[1, 10, 10, 15, 30]);
             let first = if client.rng.bool() { 0 } else { client.rng.usize(..=self.keys - len) };
-            let method = if client.number == WRITERS { pick(&mut client.rng, &all) } else { quick };
+            let method = pick(&mut client.rng, if client.number == WRITERS { &all } else { &quick });
             self.read(client, first..first + len, method).ok();
         }
     }
@@ -249,6 +274,7 @@ impl Values {
         let range = key(keys.start)..key(keys.end);
         let (revisions, rows) = match method {
             Method::Etcd => client.etcd(|etcd| read_stale(etcd, range))?,
+            Method::Redis => client.redis(|redis| get_stale(redis, keys.clone()))?,
             _ => client.native(async |db| read(db, range, method, known, pause).await)?,
         };
         let labels = rows.into_iter().map(|(key, value)| (label(key), label(value))).collect();
@@ -268,10 +294,32 @@ fn read_stale(etcd: &Etcd, Range { start, end }: Range<String>) -> Outcome<Found
     Ok((revision..=revision, kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()))
 }
 
+fn get_stale(redis: &mut Redis, keys: Range<usize>) -> Outcome<Found> {
+    let keys: Vec<_> = keys.map(key).collect();
+    redis.call(&["READONLY"])?;
+    let values = match redis.call(&[&["MGET".to_owned()], &keys[..]].concat())? {
+        Reply::List(values) if values.len() == keys.len() => values,
+        other => violation(format_args!("MGET has returned {other:?}")),
+    };
+    let rows = keys.into_iter().zip(values).filter_map(|(key, value)| match value {
+        Reply::Text(value) => Some((key.into(), value.into())),
+        Reply::Nil => None,
+        other => violation(format_args!("MGET has returned {other:?} for {key}")),
+    });
+    Ok((0..=u64::MAX, rows.collect()))
+}
+
 /// Reads through the native API. `known` is a revision that was acknowledged.
 async fn read(db: &Level, range: Range<String>, method: Method, known: u64, pause: Duration) -> Result<Found> {
     let (Revision(revision), rows) = match method {
-        Method::Scan | Method::Etcd => return Ok((known..=u64::MAX, db.scan(range).collect_all().await?)),
+        Method::Scan | Method::Etcd | Method::Redis => {
+            return Ok((known..=u64::MAX, db.scan(range).collect_all().await?));
+        }
+        Method::Abandoned => {
+            let revision = db.kv().snapshot(pause / 2 + millis(10)).await?;
+            sleep(pause).await;
+            (revision, db.reading_at(ReadAt::Revision(revision)).scan(range).collect_all().await?)
+        }
         Method::Snapshot => {
             let snapshot = db.snapshot().await?;
             sleep(pause).await;

@@ -117,7 +117,7 @@ impl Workload for Transactions {
     /// Reads all families once more, and sends a write to each API on each node.
     fn check(&self, client: &mut Client) {
         let families: Vec<Family> = self.0.lock().iter().map(|record| record.family).collect();
-        for family in families {
+        for &family in &families {
             self.succeed(client, family, |client, it| send(client, vec![it.everything()]));
         }
         for host in 1..=client.shape().nodes {
@@ -131,7 +131,9 @@ impl Workload for Transactions {
             }
         }
         client.move_to(None);
-        self.0.lock().iter().for_each(Record::check_order);
+        let verdicts: Vec<_> = self.0.lock().iter().map(Record::check_order).collect();
+        // The families that were added just now are too short to count.
+        verdicts.into_iter().take(families.len()).for_each(count);
     }
 }
 
@@ -229,17 +231,18 @@ impl Transactions {
 }
 
 impl Record {
-    fn check_order(&self) {
+    /// Returns the name under which the verdict is counted.
+    fn check_order(&self) -> &'static str {
         let Family { number, has_short_ttls, .. } = self.family;
         match check(&Store { has_short_ttls }, &self.history, STEPS_MAX) {
-            Verdict::Linearizable => count(CHECKED),
-            Verdict::Unknown { .. } => count(UNCHECKED),
+            Verdict::Linearizable => CHECKED,
+            Verdict::Unknown { .. } => UNCHECKED,
             Verdict::NotLinearizable(obstacle) => {
                 let stuck = self.history.call(obstacle.stuck);
                 violation(format_args!(
                     "family {number} has no serial order: {stuck:?} does not fit {:?}",
                     obstacle.state
-                ));
+                ))
             }
         }
     }
