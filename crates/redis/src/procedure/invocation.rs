@@ -144,7 +144,7 @@ impl Invocation {
         if outcome.is_ok()
             && let Err(failure) = db.fit()
         {
-            outcome = Err(if let Failure::Store(error) = failure { error } else { Error::Conflict });
+            outcome = Err(store_error(failure));
         }
         let cost = db.spent();
         let mut changes = db.finish();
@@ -165,7 +165,7 @@ impl Invocation {
                 if db.settings().source.is_rewritten(key)? {
                     return Err(Error::Conflict);
                 }
-                db.read_row(key).map_err(|_| Error::Conflict)?;
+                db.read_row(key).map_err(store_error)?;
                 probes::WATCH_ABORTS_PROCEDURE.reach();
                 return Ok(Outcome::Aborted { is_certain: true });
             }
@@ -185,7 +185,7 @@ impl Invocation {
             };
             bytes += reply.len();
             within("transaction or script reply size", REPLY_BYTES_MAX, bytes)?;
-            db.spend(reply.len()).map_err(|_| Error::Conflict)?;
+            db.spend(reply.len()).map_err(store_error)?;
             replies.push(reply);
         }
         Ok(Outcome::Replies { replies, database: db.database(), has_messages: false })
@@ -202,4 +202,9 @@ impl Invocation {
         reply.encode(self.protocol, &mut out);
         out.into()
     }
+}
+
+/// Converts a failure outside of any command, which has no reply to go into.
+fn store_error(failure: Failure) -> Error {
+    if let Failure::Store(error) = failure { error } else { Error::Conflict }
 }

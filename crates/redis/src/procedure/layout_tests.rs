@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_kv::{
-    Expiry, Level, Transaction,
+    Error, Expiry, Level, Revision, Transaction,
     procedure::{CLAIMS, ELEMENTS, Effect, Effects},
     store::{WriteRequest, WriteResponse},
 };
@@ -14,7 +14,7 @@ use coracle_level::MemoryKv;
 use coracle_test_scope::quick_or_full;
 use fastrand::Rng;
 
-use super::{Invocation, Outcome};
+use super::{Invocation, Outcome, Watched};
 use crate::{
     check::check,
     command::Services,
@@ -310,4 +310,20 @@ async fn repeated_changes_to_a_packed_hash_hold_few_copies_of_it() {
         let bytes: usize = execution.changes.writes.iter().map(super::outbox::size).sum();
         assert!((4000..6000).contains(&bytes), "{bytes} bytes for one head and one hint");
     }
+}
+
+/// The executor reports a conflict that persists as a damaged collection.
+#[tokio::test]
+async fn lack_of_memory_after_a_watched_key_has_changed_is_not_a_conflict() {
+    let store = Store::new(true);
+    store.run(&["set watched changed".to_owned()]).await;
+    let state = store.db.kv().replica().unwrap().state();
+    let source = LocalSource { state: &*state, at: None, remote: None };
+    let busy = Error::Busy { retry_after: Default::default() };
+    let settings = Settings::new(&source, &store.services.clock, Layout::Versioned);
+    let settings = Settings { reserve: &|_| Err(busy.clone()), ..settings };
+    let watched = vec![Watched { key: "watched".into(), modified: None, revision: Revision(1), elements: None }];
+    let invocation = Invocation { watched, is_transaction: true, ..Invocation::default() };
+
+    assert_eq!(invocation.execute(&store.services, settings).outcome, Err(busy));
 }
