@@ -71,6 +71,8 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
         FillDisk => shape.profile == Profile::FullDisks,
         // No operator replaces a ledger's members.
         Replace | FlipBit if shape.workloads.contains(&Name::Ledgers) => false,
+        // If another node lags too, neither has room for a snapshot, and no majority can grant one (C35).
+        FlipBit => rng.bool() && shape.profile != Profile::TinyDisks,
         ClockJump => !shape.has_exact_clocks() && rng.bool(),
         _ => rng.bool(),
     };

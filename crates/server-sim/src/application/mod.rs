@@ -62,7 +62,9 @@ fn peer_address(host: Host) -> String {
 
 /// Sends a client's request to the application on `host`.
 pub(crate) fn send<T: DeserializeOwned>(clients: &Clients, host: Host, request: &Call) -> Outcome<T> {
-    let response = clients.block_on(async { timeout(clients.shape.client_timeout, call(host, request)).await });
+    // The longest request, a restore, makes about this many syncs in a row.
+    let patience = clients.shape.client_timeout + clients.shape.sync_time_max * 10;
+    let response = clients.block_on(async { timeout(patience, call(host, request)).await });
     response.unwrap_or_else(|error| Err(Failure::Unknown(error.to_string())))
 }
 
