@@ -60,7 +60,8 @@ impl UserFeed {
         self.0.format.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the replica started from a stored state, which has every change that it published before.
+    /// Returns whether the replica started from a stored state, which has every change that it published before,
+    /// except while its disk was full.
     #[doc(hidden)]
     pub fn is_stored(&self) -> bool {
         self.0.is_stored.load(Ordering::Relaxed)

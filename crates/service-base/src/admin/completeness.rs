@@ -111,8 +111,8 @@ async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
     }
 }
 
-/// Returns whether the node has users, and started from a stored state. Such a state contains every user that the node
-/// ever published.
+/// Returns whether the node has users, and started from a stored state. Such a state contains every user change that
+/// the node published, except while its disk was full.
 fn continues_stored_users(node: &Node) -> bool {
     node.has_stored_users() && node.kv().users().is_some_and(|users| !users.table().is_empty())
 }

@@ -1,5 +1,7 @@
 //! Stores and helpers for the state machine tests.
 
+use std::sync::OnceLock;
+
 use coracle_storage::{KvBatch, MakeValue, ScanRange};
 use parking_lot::Mutex;
 
@@ -53,6 +55,8 @@ pub(super) fn scan_all(machine: &mut LevelMachine, at: Option<Revision>) -> Vec<
     }
 }
 
+type Observer = Box<dyn Fn(&Map) + Send + Sync>;
+
 /// Store that records its content after each batch, and returns few rows per scan.
 pub(super) struct Recording {
     store: MapStore,
@@ -62,17 +66,26 @@ pub(super) struct Recording {
     is_durable: bool,
     /// Whether flushes fail for lack of space.
     pub(super) is_full: Mutex<bool>,
+    /// Called with the content after each change, which other threads can read at once.
+    pub(super) observer: OnceLock<Observer>,
 }
 
 impl Recording {
     pub(super) fn new(store: MapStore) -> Recording {
         let boundaries = Some(Mutex::new(vec![store.read().clone()]));
-        Recording { store, boundaries, rows_max: 2, is_durable: true, is_full: Mutex::new(false) }
+        Recording { boundaries, rows_max: 2, ..Recording::without_updates(store) }
     }
 
     /// Returns a store that records nothing, and does not support direct updates.
     pub(super) fn without_updates(store: MapStore) -> Recording {
-        Recording { store, boundaries: None, rows_max: 3, is_durable: true, is_full: Mutex::new(false) }
+        Recording {
+            store,
+            boundaries: None,
+            rows_max: 3,
+            is_durable: true,
+            is_full: Mutex::new(false),
+            observer: OnceLock::new(),
+        }
     }
 
     /// Returns a store that is not durable, so that its state is rebuilt at each start.
@@ -86,6 +99,7 @@ impl Recording {
     }
 
     fn record(&self) {
+        self.observer.get().inspect(|observe| observe(&self.store.read()));
         if let Some(maps) = &self.boundaries {
             maps.lock().push(self.store.read().clone());
         }

@@ -1,6 +1,6 @@
 //! Tests of users, and of commands on their behalf.
 
-use std::time::Duration;
+use std::{sync::mpsc, time::Duration};
 
 use super::*;
 use crate::machine::tables::Table;
@@ -276,7 +276,7 @@ fn c26_writes_to_claimed_rows_need_the_role_for_the_current_key_from_format_16_o
 
 #[test]
 fn revocation_is_published_before_a_later_write_reaches_the_store() {
-    let store = Arc::new(MapStore::new());
+    let store = Arc::new(Recording::new(MapStore::new()));
     let mut machine = open_with(store.clone(), 3);
     set(&mut machine, "admin", vec![UserRole::Admin]).unwrap();
     set(&mut machine, "reader", read("secret")).unwrap();
@@ -285,12 +285,19 @@ fn revocation_is_published_before_a_later_write_reaches_the_store() {
     let write = encode_command_of(Some(id(&machine, "admin")), &txn(vec![put("secret", "v")]));
     let run = EntryBatch::new(machine.applied.next(), Term(1), [revoke, write].map(Entry::command));
     machine.options.write_bytes_max = 0;
+    let users = machine.users();
+    let (sender, roles_with_secret) = mpsc::channel();
+    store.observer.get_or_init(|| {
+        Box::new(move |content| {
+            if content.rows.keys().any(|row| row.ends_with(b"secret")) {
+                sender.send(users.table()["reader"].roles.clone()).unwrap();
+            }
+        })
+    });
 
-    // The repeated run fails, which leaves the state that another thread could see in the middle of the batch.
-    machine.apply(&[run.clone(), run], &mut Vec::new()).unwrap_err();
+    machine.apply(&[run], &mut Vec::new()).unwrap();
 
-    assert!(store.read().rows.keys().any(|row| row.ends_with(b"secret")));
-    assert_eq!(machine.users().table()["reader"].roles, read("other"));
+    assert_eq!(roles_with_secret.try_recv(), Ok(read("other")));
 }
 
 #[test]
