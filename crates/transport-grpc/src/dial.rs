@@ -13,13 +13,14 @@ use std::{
 use coracle_transport::tls::TlsError;
 use coracle_transport::{
     Address, Route,
-    links::{Io, MESSAGEPACK_MAGIC, Spoken, connect_tcp},
+    links::{Io, MESSAGEPACK_MAGIC, Spoken, connect_resolved},
     session::SessionError,
 };
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::lookup_host,
     time::timeout,
 };
 use tonic::{
@@ -66,7 +67,10 @@ impl Grpc {
         let options = &self.options;
         let (host, port) = host_and_port(address)?;
         self.security.check(address)?;
-        let stream = connect_tcp(address, (host, port), options.connect_timeout, options.write_timeout).await?;
+        let name = (host.to_owned(), port);
+        let look_up = async move { Ok(lookup_host(name).await?.collect()) };
+        let resolved = self.names.resolve((host, port), options.connect_timeout, look_up).await?;
+        let stream = connect_resolved(address, resolved, options.connect_timeout, options.write_timeout).await?;
         let secured = self.security.connect(address, Box::new(stream));
         let io = timeout(options.handshake_timeout, secured).await.map_err(|_| SessionError::Timeout)??;
         let reason = Reason::default();

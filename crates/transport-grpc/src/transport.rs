@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_transport::{
     Address, FaultCounters, Route,
-    links::{LinkLimits, TcpListeners, listen_tcp},
+    links::{HostNames, LinkLimits, TcpListeners, listen_tcp},
     session::{Adapter, Endpoint, Questions, Security, Server, SessionError, SessionOptions},
 };
 
@@ -57,6 +57,7 @@ struct GrpcAdapter {
 /// State shared by all connections.
 pub(crate) struct Grpc {
     pub(crate) options: GrpcOptions,
+    pub(crate) names: HostNames,
     pub(crate) security: Security,
 }
 
@@ -67,7 +68,7 @@ impl Grpc {
         let security = Security::new(options.tls.as_ref(), b"h2");
         #[cfg(not(feature = "tls"))]
         let security = Security::default();
-        Grpc { options, security }
+        Grpc { options, names: HostNames::default(), security }
     }
 }
 

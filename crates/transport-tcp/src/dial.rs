@@ -13,6 +13,7 @@ use tokio::{net::lookup_host, time::timeout};
 use crate::transport::Tcp;
 
 /// A host name resolver. It is called for the listen address and for every connection, because DNS records can change.
+/// While a lookup is slow or fails, the transport uses the name's last known addresses.
 #[async_trait]
 pub trait Resolve: Send + Sync {
     /// Returns the IP addresses of `host`, in the order to try. `host` can also be an IP address.
@@ -43,7 +44,7 @@ impl Tcp {
         match address.route() {
             Route::Tcp { host, port } => {
                 self.security.check(address)?;
-                let resolved = connect_within(options.connect_timeout, self.resolver.resolve(host, *port)).await?;
+                let resolved = self.resolve(host, *port).await?;
                 let stream = connect_resolved(address, resolved, options.connect_timeout, options.write_timeout);
                 let secured = self.security.connect(address, Box::new(stream.await?));
                 timeout(options.handshake_timeout, secured).await.map_err(|_| SessionError::Timeout)?
@@ -55,5 +56,12 @@ impl Tcp {
             }
             _ => Err(unsupported_route()),
         }
+    }
+
+    async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        let resolver = self.resolver.clone();
+        let name = host.to_owned();
+        let look_up = async move { resolver.resolve(&name, port).await };
+        self.names.resolve((host, port), self.options.connect_timeout, look_up).await
     }
 }

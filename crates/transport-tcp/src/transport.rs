@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_transport::{
     Address, FaultCounters, Route,
-    links::LinkLimits,
+    links::{HostNames, LinkLimits},
     session::{Adapter, Endpoint, Questions, Security, Server, SessionError, SessionOptions},
 };
 use tokio::sync::Semaphore;
@@ -73,6 +73,7 @@ struct TcpAdapter {
 pub(crate) struct Tcp {
     pub(crate) options: TcpOptions,
     pub(crate) resolver: Arc<dyn Resolve>,
+    pub(crate) names: HostNames,
     pub(crate) security: Security,
     /// One permit for each connection that another process keeps open for questions.
     pub(crate) askers: Arc<Semaphore>,
@@ -84,7 +85,8 @@ impl Tcp {
         let security = Security::new(options.tls.as_ref(), b"coracle-msgpack");
         #[cfg(not(feature = "tls"))]
         let security = Security::default();
-        Tcp { askers: Arc::new(Semaphore::new(options.handshakes_max)), options, resolver, security }
+        let askers = Arc::new(Semaphore::new(options.handshakes_max));
+        Tcp { options, resolver, names: HostNames::default(), security, askers }
     }
 }
 

@@ -6,6 +6,7 @@
 mod backoff;
 mod closing;
 mod link;
+mod names;
 mod peers;
 mod protocol;
 mod queue;
@@ -16,6 +17,7 @@ use std::{sync::Arc, time::Duration};
 pub use backoff::Backoff;
 pub use closing::Closing;
 pub use link::{Counters, Link, LinkLimits, Member};
+pub use names::HostNames;
 pub use peers::Peers;
 pub use protocol::{HTTP2_PREFACE, HTTP2_SETTINGS, MESSAGEPACK_MAGIC, Spoken};
 pub use queue::Queued;
