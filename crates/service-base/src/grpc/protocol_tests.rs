@@ -146,6 +146,26 @@ async fn cancelled_calls_do_not_affect_others_on_the_connection() {
 }
 
 #[tokio::test]
+async fn late_messages_for_ended_streams_do_not_close_the_connection() {
+    let (served, _client) = start(ApiLimits::default()).await;
+    let mut connection = FrameStream::connect(&served.address).await;
+    let undecodable = [0, 0, 0, 0, 1, 0xff];
+    let mut late = Vec::new();
+    for stream in (1..60).step_by(2) {
+        let call = [frame(HEADERS, END_HEADERS, stream, &call_headers(EXCHANGE)), frame(DATA, 0, stream, &undecodable)];
+        connection.send(&[late, call.concat()].concat()).await;
+        loop {
+            let received = connection.next().await.expect("the connection stays open");
+            assert_ne!(received.kind, GOAWAY, "{:?}", String::from_utf8_lossy(&received.payload));
+            if received.stream == stream && received.kind == HEADERS && received.flags & END != 0 {
+                break;
+            }
+        }
+        late = frame(DATA, 0, stream, &[0; 5]).repeat(200);
+    }
+}
+
+#[tokio::test]
 async fn reset_flood_closes_its_connection() {
     const ENHANCE_YOUR_CALM: u32 = 11;
     let (served, client) = start(ApiLimits { resets_max: 20, ..ApiLimits::default() }).await;

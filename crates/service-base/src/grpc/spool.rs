@@ -3,6 +3,9 @@
 //! h2 closes a connection once it buffers about 2,000 small frames, long before flow control would make the client
 //! wait, and hyper has no setting for that. One round of lease renewals can have more. The connection's task therefore
 //! reads only a limited amount at a time, and then moves each stream's frames into a compact buffer.
+//!
+//! h2 also counts small frames that arrive for a stream that it has reset, for the life of the connection. A stream
+//! that its handler has refused or ended therefore stays open for a while, and its late frames are discarded here.
 
 use std::{
     collections::VecDeque,
@@ -14,6 +17,7 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -22,6 +26,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep};
 use tonic::{Status, codegen::StdError};
 
 /// The connection's flow control window. h2 allows small frames an overhead of half that, at 256 bytes each.
@@ -32,6 +37,8 @@ const TURN_BYTES: usize = 24 << 10;
 const SPOOL_BYTES_MAX: usize = 2 << 20;
 /// Frames are joined up to this size.
 const JOINED_BYTES_MAX: usize = 8 << 10;
+/// Time for which an ended stream waits for the client to end it too.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// A request's body.
 pub(super) enum RequestBody {
@@ -61,6 +68,8 @@ struct Pump {
     spooler: Weak<Spooler>,
     /// Set while the spool is full.
     window: Option<Arc<Reservation>>,
+    /// Set once the handler has left.
+    linger: Option<Pin<Box<Sleep>>>,
 }
 
 /// Creates a connection's spools.
@@ -142,7 +151,8 @@ impl Spooler {
             pump: None,
             is_abandoned: false,
         }));
-        self.new.lock().push(Pump { body, spool: spool.clone(), spooler: Arc::downgrade(self), window: None });
+        let spooler = Arc::downgrade(self);
+        self.new.lock().push(Pump { body, spool: spool.clone(), spooler, window: None, linger: None });
         RequestBody::Spooled(Reader(spool))
     }
 
@@ -189,7 +199,7 @@ impl Future for Pump {
     type Output = ();
 
     fn poll(self: Pin<&mut Pump>, cx: &mut Context<'_>) -> Poll<()> {
-        let Pump { body, spool, spooler, window } = self.get_mut();
+        let Pump { body, spool, spooler, window, linger } = self.get_mut();
         let spool = &mut *spool.lock();
         spool.pump = Some(cx.waker().clone());
         while !spool.is_abandoned && spool.end.is_none() {
@@ -207,6 +217,14 @@ impl Future for Pump {
             }
             spool.reader.take().into_iter().for_each(Waker::wake);
         }
+        if spool.end.is_some() {
+            return Poll::Ready(());
+        }
+        *window = None;
+        let linger = linger.get_or_insert_with(|| Box::pin(sleep(LINGER)));
+        while linger.as_mut().poll(cx).is_pending()
+            && matches!(ready!(Pin::new(&mut *body).poll_frame(cx)), Some(Ok(_)))
+        {}
         Poll::Ready(())
     }
 }
@@ -223,6 +241,7 @@ impl Drop for Reader {
     fn drop(&mut self) {
         let spool = &mut *self.0.lock();
         spool.is_abandoned = true;
+        while spool.pop().is_some() {}
         spool.pump.take().into_iter().for_each(Waker::wake);
     }
 }

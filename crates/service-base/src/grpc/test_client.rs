@@ -169,6 +169,7 @@ pub(super) struct FrameStream(TcpStream);
 
 pub(super) struct ReceivedFrame {
     pub(super) kind: u8,
+    pub(super) flags: u8,
     pub(super) stream: u32,
     pub(super) payload: Vec<u8>,
 }
@@ -200,10 +201,10 @@ impl FrameStream {
     pub(super) async fn next(&mut self) -> Option<ReceivedFrame> {
         let mut header = [0; 9];
         timeout(LONG, self.0.read_exact(&mut header)).await.expect("a frame in time").ok()?;
-        let [a, b, c, kind, _, s, t, u, v] = header;
+        let [a, b, c, kind, flags, s, t, u, v] = header;
         let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
         self.0.read_exact(&mut payload).await.ok()?;
-        Some(ReceivedFrame { kind, stream: u32::from_be_bytes([s, t, u, v]), payload })
+        Some(ReceivedFrame { kind, flags, stream: u32::from_be_bytes([s, t, u, v]), payload })
     }
 }
 
