@@ -16,7 +16,7 @@ from typing import Any
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 USER = 10001
 SECRETS = ["node", "admin", "backup", "prometheus"]
-MOUNT_POINTS = "usr proc dev opt backups var/lib/coracle " + " ".join(f"etc/coracle/{name}" for name in SECRETS)
+MOUNT_POINTS = "usr proc dev opt tmp backups var/lib/coracle " + " ".join(f"etc/coracle/{name}" for name in SECRETS)
 
 
 def run(*command: str | Path) -> str:

@@ -18,6 +18,8 @@ from _containers import PACKAGING, SECRETS, Container, Network, network, run, vo
 VALUES = "backup.claimName=backups,backup.keep=2,serviceMonitor.enabled=true,redis.enabled=true,options.etcd=true"
 VALUES += ",redis.sentinel=true,prometheusRule.enabled=true"
 MEMORY_REQUEST = 1 << 30
+# Pods take turns with IPv4 and dual-stack addresses. Only the families matter.
+POD_IPS = ["192.0.2.1", "192.0.2.1,2001:db8::1"]
 
 
 def create_secrets() -> None:
@@ -62,9 +64,12 @@ class Release:
     def container(self, name: str, pod: dict[str, Any]) -> Container:
         spec = pod["containers"][0]
         env = dict(self.objects["ConfigMap"]["data"]) if "envFrom" in spec else {}
-        env |= {variable["name"]: variable.get("value", str(MEMORY_REQUEST)) for variable in spec.get("env", [])}
-        sources = {"data": f"data-{name}"}
+        fields = {"MEMORY_REQUEST": str(MEMORY_REQUEST), "POD_IPS": POD_IPS[self.net.serial % len(POD_IPS)]}
+        env |= {it["name"]: it["value"] if "value" in it else fields[it["name"]] for it in spec.get("env", [])}
+        sources = {"data": f"data-{name}", "tmp": f"tmp-{name}"}
         for source in pod["volumes"]:
+            if "emptyDir" in source:
+                continue
             is_secret = "secret" in source
             claim = source["secret"]["secretName"] if is_secret else source["persistentVolumeClaim"]["claimName"]
             sources[source["name"]] = claim
@@ -157,6 +162,11 @@ def client_ports(release: Release) -> None:
     files += ["--cert", "/etc/coracle/admin/tls.crt", "--key", "/etc/coracle/admin/tls.key"]
     sentinel = ["redis-cli", "-h", address, "-p", "9890", "--tls", *files]
     assert ".coracle-nodes.default.svc\nport\n9890" in admin.exec(*sentinel, "SENTINEL", "SENTINELS", "mymaster")
+    for pod in map(release.pod, range(release.replicas)):
+        for port in [9490, 9590, 9690, 9790, 9890] if ":" in pod.env["POD_IPS"] else []:
+            pod.exec("bash", "-c", f"</dev/tcp/::1/{port}")
+    for container in [admin, release.pod(1)]:
+        container.exec("mktemp")
     print("ok  reach the client ports")
 
 

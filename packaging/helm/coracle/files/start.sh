@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2154,SC3028
-# Starts a pod's node. The StatefulSet defines $name, $namespace, $MEMORY_REQUEST and $tls, which is the
+# Starts a pod's node. The StatefulSet defines $name, $namespace, $MEMORY_REQUEST, $POD_IPS and $tls, which is the
 # peer address suffix.
 trap 'exit 143' TERM
 data=$PWD/coracle-data
@@ -29,7 +29,13 @@ if [ "$MEMORY_REQUEST" -ge $((64 << 20)) ]; then
   export CORACLE_CLIENT_MEMORY="${CORACLE_CLIENT_MEMORY:-$((MEMORY_REQUEST < 8 << 30 ? MEMORY_REQUEST / 4 : 2 << 30))}"
 fi
 
-set -- "$@" --bind 0.0.0.0:9490 --api 0.0.0.0:9590 --advertise-api "$(host "$number").$namespace.svc:9590"
+# The IPv6 wildcard address also accepts IPv4, but cannot be bound where IPv6 is disabled.
+case $POD_IPS in *:*) any='[::]' ;; *) any=0.0.0.0 ;; esac
+export CORACLE_BIND="${CORACLE_BIND:-$any:9490}" CORACLE_API="${CORACLE_API:-$any:9590}" CORACLE_HTTP="${CORACLE_HTTP:-$any:9790}"
+if [ "$CORACLE_REDIS" = 0.0.0.0:9690 ]; then export CORACLE_REDIS="$any:9690"; fi
+if [ "$CORACLE_REDIS_SENTINEL" = 0.0.0.0:9890 ]; then export CORACLE_REDIS_SENTINEL="$any:9890"; fi
+
+set -- "$@" --advertise-api "$(host "$number").$namespace.svc:9590"
 if [ -n "$CORACLE_REDIS" ]; then set -- "$@" --advertise-redis "$(host "$number").$namespace.svc:9690"; fi
 if [ -n "$tls" ]; then set -- "$@" --api-tls; else set -- "$@" --insecure; fi
-exec coracle serve "$self" --http 0.0.0.0:9790 --storage "file:$data" "$@"
+exec coracle serve "$self" --storage "file:$data" "$@"

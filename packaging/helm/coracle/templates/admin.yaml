@@ -31,12 +31,20 @@ spec:
           env:
             - name: CORACLE_ENDPOINTS
               value: {{ include "coracle.endpoints" . | quote }}
-      {{- if .Values.tls.enabled }}
+            {{- if .Values.tls.enabled }}
             {{- include "coracle.clientEnv" "admin" | nindent 12 }}
+            {{- end }}
           volumeMounts:
+            - name: tmp
+              mountPath: /tmp
+            {{- if .Values.tls.enabled }}
             - name: admin
               mountPath: /etc/coracle/admin
+            {{- end }}
       volumes:
+        - name: tmp
+          emptyDir: {}
+        {{- if .Values.tls.enabled }}
         {{- include "coracle.secretVolume" (list . "admin") | nindent 8 }}
-      {{- end }}
+        {{- end }}
 {{- end }}

@@ -70,7 +70,11 @@ spec:
         - name: backups
           mountPath: /backups
           readOnly: true
+        - name: tmp
+          mountPath: /tmp
   volumes:
+    - name: tmp
+      emptyDir: {}
     - name: backups
       persistentVolumeClaim:
         claimName: {{ quote .Values.backup.claimName }}

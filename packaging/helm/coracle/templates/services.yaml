@@ -7,6 +7,7 @@ metadata:
   labels: {{- include "coracle.labels" (list . "node") | nindent 4 }}
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   # Nodes must find each other to bootstrap the cluster, before any of them is ready.
   publishNotReadyAddresses: true
   selector: {{- include "coracle.labels" (list . "node") | nindent 4 }}
@@ -25,6 +26,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "coracle.labels" (list . "clients") | nindent 4 }}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {{- include "coracle.labels" (list . "node") | nindent 4 }}
   ports:
     - name: clients

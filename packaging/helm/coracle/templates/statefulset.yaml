@@ -56,6 +56,10 @@ spec:
               valueFrom:
                 resourceFieldRef:
                   resource: requests.memory
+            - name: POD_IPS
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIPs
             {{- if .Values.tls.enabled }}
             - name: CORACLE_TLS_CA
               value: /etc/coracle/node/ca.crt
@@ -131,14 +135,18 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/coracle
+            - name: tmp
+              mountPath: /tmp
             {{- if .Values.tls.enabled }}
             - name: node
               mountPath: /etc/coracle/node
             {{- end }}
-      {{- if .Values.tls.enabled }}
       volumes:
+        - name: tmp
+          emptyDir: {}
+        {{- if .Values.tls.enabled }}
         {{- include "coracle.secretVolume" (list . "node") | nindent 8 }}
-      {{- end }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
