@@ -17,7 +17,7 @@ use std::process::ExitCode;
 #[cfg(unix)]
 use crate::{
     cli::{Cli, Command},
-    common::{exit::Failure, runtime},
+    common::{exit::Failure, runtime, stderr},
 };
 
 #[cfg(all(unix, feature = "mimalloc"))]
@@ -37,10 +37,12 @@ fn main() -> ExitCode {
         Ok(outcome) => outcome,
         Err(error) => Err(Failure::io("could not start the runtime", &error)),
     };
-    match outcome {
+    let code = match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(is_json),
-    }
+    };
+    stderr::flush();
+    code
 }
 
 #[cfg(not(unix))]

@@ -1,6 +1,6 @@
 //! `coracle health`: tells a script whether the cluster has a quorum, and the given nodes can serve reads.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle::{
     client::{Client, ClusterError},
@@ -8,7 +8,9 @@ use coracle::{
 };
 use futures_util::future::join_all;
 use serde_json::json;
+use tokio::time::timeout;
 
+use super::status;
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -27,7 +29,12 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
         Err(error) => return Err(error.into()),
     }
     let millis = started.elapsed().as_millis();
-    let problems = join_all(cluster.endpoints.iter().map(|endpoint| read_problem(&client, endpoint))).await;
+    let remaining = cluster.timeout().saturating_sub(started.elapsed());
+    let problems = join_all(cluster.endpoints.iter().map(|endpoint| read_problem(&client, endpoint, remaining)));
+    let (views, problems) = tokio::join!(client.statuses(), problems);
+    if let Some(clusters) = status::different_clusters(&views) {
+        return Err(Failure::new(Code::Unavailable, clusters));
+    }
     let problems: Vec<String> = problems.into_iter().flatten().collect();
     if !problems.is_empty() {
         let failure = Failure::new(Code::Unavailable, format!("a quorum responded, but {}", problems.join("; ")));
@@ -41,10 +48,15 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
 }
 
 /// Returns the reason why a member that is up fails a linearizable read. Clients avoid a node that is down.
-async fn read_problem(client: &Client, endpoint: &str) -> Option<String> {
-    client.space_usage(endpoint).await.ok()?;
-    // The first attempt may have coincided with an election.
-    client.check_reads(endpoint).await.err()?;
-    let error = client.check_reads(endpoint).await.err()?;
+async fn read_problem(client: &Client, endpoint: &str, wait_max: Duration) -> Option<String> {
+    let started = Instant::now();
+    timeout(wait_max, client.space_usage(endpoint)).await.ok()?.ok()?;
+    let reads = async {
+        // The first attempt may have coincided with an election.
+        client.check_reads(endpoint).await.err()?;
+        client.check_reads(endpoint).await.err().map(|error| error.to_string())
+    };
+    let reads = timeout(wait_max.saturating_sub(started.elapsed()), reads).await;
+    let error = reads.unwrap_or_else(|_| Some("no response within --timeout".to_owned()))?;
     Some(format!("{endpoint} cannot serve reads: {error}"))
 }

@@ -186,7 +186,7 @@ fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
 }
 
 /// Returns a line with each node's cluster if the nodes belong to different ones.
-fn different_clusters(views: &[NodeView]) -> Option<String> {
+pub(super) fn different_clusters(views: &[NodeView]) -> Option<String> {
     let cluster = |view: &NodeView| Some((view.endpoint.clone(), view.status.as_ref().ok()?.cluster_id?));
     let clusters: Vec<(String, u64)> = views.iter().filter_map(cluster).collect();
     if clusters.windows(2).all(|pair| pair[0].1 == pair[1].1) {

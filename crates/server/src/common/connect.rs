@@ -17,7 +17,7 @@ use coracle::{
     client::{Client, ClientOptions, ConnectError, Credentials, NodeView},
     level::{Error, HandleOptions, Level},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     exit::{Code, Failure, Outcome},
@@ -149,6 +149,10 @@ const GRACE: Duration = Duration::from_millis(20);
 /// The client's maximum retry backoff. It can give up this long before its deadline, when no further pause fits.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(250);
 
+/// Time that a command waits for its session to close: enough to send the request, and to get a healthy cluster's reply.
+const CLOSE_WAIT_MIN: Duration = Duration::from_millis(100);
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Creates a cluster client, which connects on the first request.
 pub(crate) fn client(cluster: &ClusterArgs) -> Outcome<Client> {
     client_within(cluster, cluster.timeout())
@@ -209,6 +213,8 @@ pub(crate) fn survey_options(cluster: &ClusterArgs) -> Outcome<ClientOptions> {
 pub(crate) fn anonymous_options(cluster: &ClusterArgs, deadline: Duration) -> Outcome<ClientOptions> {
     let mut options = ClientOptions::default().with_deadline(deadline);
     options.status = options.status.min(deadline);
+    // A retry repeats a write's syncs, and a client leaves a dead or deposed node without this timeout.
+    options.attempt = options.attempt.max(deadline / 2);
     options.rejects_wrong_endpoints = true;
     options.member_refresh = options.member_refresh.filter(|_| !cluster.no_member_refresh);
     #[cfg(feature = "tls")]
@@ -257,16 +263,21 @@ where
     Failure: From<E>,
 {
     let level = level(cluster)?;
+    let began = Instant::now();
     let done = work(&level).await;
-    close(level).await;
+    let remaining = cluster.timeout().saturating_sub(began.elapsed());
+    close_within(level, remaining.clamp(CLOSE_WAIT_MIN, CLOSE_WAIT_MAX)).await;
     Ok(done?)
 }
 
 /// Closes a short-lived command's session, which the cluster would otherwise keep until it expires.
 pub(crate) async fn close(level: Level) {
-    if let Err(error) = level.close().await {
-        tracing::debug!(%error, "could not close the session");
-    }
+    close_within(level, CLOSE_WAIT_MAX).await;
+}
+
+async fn close_within(level: Level, wait_max: Duration) {
+    // The command's result does not depend on this, and a request that was sent takes effect without its client.
+    let _ = timeout(wait_max, level.close()).await;
 }
 
 /// Returns the error for a response that does not match its request.

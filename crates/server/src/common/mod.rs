@@ -9,6 +9,7 @@ pub(crate) mod quote;
 pub(crate) mod runtime;
 pub(crate) mod secrets;
 pub(crate) mod shutdown;
+pub(crate) mod stderr;
 pub(crate) mod text;
 
 pub(crate) use coracle_service::internal::{node_state, rates};

@@ -10,6 +10,7 @@ use serde_json::Value as Json;
 use super::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
+    stderr::{self, Priority},
     text::printable,
 };
 
@@ -26,7 +27,7 @@ pub(crate) fn result(cluster: &ClusterArgs, json: Json, text: impl Display) -> O
 /// Prints a message to standard error, and drops it if the reader, such as `head`, has exited. `eprintln` would panic
 /// instead, and the command would not finish its work.
 pub(crate) fn message(text: impl Display) {
-    let _ = io::stderr().write_all((printable(text) + "\n").as_bytes());
+    stderr::write(printable(text) + "\n", Priority::Essential);
 }
 
 /// Writes exactly these bytes and flushes them.

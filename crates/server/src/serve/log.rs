@@ -6,12 +6,13 @@ use std::{
 };
 
 use clap::ValueEnum;
+use tracing::Metadata;
 use tracing_subscriber::{
     Layer, Registry,
     field::RecordFields,
     filter::{LevelFilter, ParseError, Targets},
     fmt::{
-        self, FormatFields,
+        self, FormatFields, MakeWriter,
         format::{DefaultFields, Writer},
         time::{FormatTime, SystemTime},
     },
@@ -20,7 +21,12 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::common::text;
+use crate::common::{
+    stderr::{self, Priority},
+    text,
+};
+
+const AUDIT_TARGET: &str = "coracle::audit";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
@@ -46,17 +52,19 @@ pub(crate) fn start(text: &str, format: LogFormat, name: &str) -> Result<(), Str
     let (filter, handle) = reload::Layer::new(filter);
     // A process starts its log once.
     let _ = FILTER.set(handle);
-    // The node must keep running if its log reader exits. By default, such an error is reported on standard error,
-    // which would panic.
+    // The formatter would write its own errors directly to standard error, which can block or panic.
     let log = fmt::layer().log_internal_errors(false);
     let log = match format {
         LogFormat::Text => {
             let log = log.with_timer(TimeAndName(name.to_owned()));
-            log.with_writer(io::stderr).with_ansi(io::stderr().is_terminal()).fmt_fields(EscapedFields).boxed()
+            log.with_writer(Output { json_end: None })
+                .with_ansi(io::stderr().is_terminal())
+                .fmt_fields(EscapedFields)
+                .boxed()
         }
         LogFormat::Json => {
             let end = format!(",\"node_name\":{}}}\n", serde_json::json!(name));
-            log.with_writer(move || JsonLines { end: end.clone() }).json().boxed()
+            log.with_writer(Output { json_end: Some(end) }).json().boxed()
         }
     };
     tracing_subscriber::registry().with(filter).with(log).init();
@@ -87,20 +95,44 @@ impl FormatFields<'_> for EscapedFields {
     }
 }
 
-/// Writes a JSON log. Each write is a whole line.
-struct JsonLines {
-    /// The last field and the closing brace. The formatter has no option for a constant field.
-    end: String,
+/// Passes the formatted lines to the queue for standard error.
+struct Output {
+    /// The last field and the closing brace of a JSON line. The formatter has no option for a constant field.
+    json_end: Option<String>,
 }
 
-impl Write for JsonLines {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let named = String::from_utf8_lossy(line).replace("}\n", &self.end);
-        io::stderr().write_all(text::printable(named).as_bytes()).map(|()| line.len())
+/// The writer for one event. Each write is a whole line.
+struct Line<'a> {
+    output: &'a Output,
+    priority: Priority,
+}
+
+impl<'a> MakeWriter<'a> for Output {
+    type Writer = Line<'a>;
+
+    fn make_writer(&'a self) -> Line<'a> {
+        Line { output: self, priority: Priority::Ordinary }
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Line<'a> {
+        let priority = if event.target() == AUDIT_TARGET { Priority::Audit } else { Priority::Ordinary };
+        Line { output: self, priority }
+    }
+}
+
+impl Write for Line<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let line = String::from_utf8_lossy(bytes);
+        let line = match &self.output.json_end {
+            Some(end) => text::printable(line.replace("}\n", end)),
+            None => line.into_owned(),
+        };
+        stderr::write(line, self.priority);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
 }
 

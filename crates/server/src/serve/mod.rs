@@ -42,6 +42,7 @@ use crate::{
         exit::{Code, Failure, Outcome},
         out,
         shutdown::ShutdownRequest,
+        stderr,
     },
 };
 
@@ -55,6 +56,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     args.directory().map_or(Ok(()), failure::check_lost_writes)?;
     let log_entries_kept = check::log_entries_kept(&args)?;
     let name = args.name.clone().unwrap_or_else(name::of_host);
+    stderr::start_queue().map_err(|error| Failure::io("cannot start the log's thread", &error))?;
     log::start(&args.log_level, args.log_format, &name).map_err(|reason| {
         let default = next_steps::with_option(&args, "log-level", "info");
         Failure::new(Code::Usage, format!("--log-level: {reason}")).steps("Use the default:", [default])
@@ -84,6 +86,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     check::restored_once(&args, &node).await?;
     let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
     warn_of_peers(&args, &node);
+    // Whoever waits for the ready line can then read the startup's log.
+    stderr::flush();
     report_ready(cluster, &node, api, &server)?;
     warn_of_durability(&args, &node.status());
     let readiness = tokio::spawn(manager.clone().report_ready(node.clone()));

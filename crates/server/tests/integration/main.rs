@@ -12,6 +12,7 @@ mod following;
 mod moving;
 #[cfg(target_os = "linux")]
 mod open_files;
+mod partial_failures;
 mod privacy;
 mod scripts;
 mod terminal;

@@ -14,7 +14,7 @@ use coracle::{
 };
 use serde_json::{Value as Json, json};
 
-use super::{as_json, describe, lost_writes, salvage, source::read, warn_of_other_groups};
+use super::{as_json, describe, lost_writes, read_only::openable, salvage, source::read, warn_of_other_groups};
 use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
@@ -64,7 +64,8 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let url = url.map_err(|failure| salvage::suggest(failure, Some(path)))?;
     // This comes first, because opening the data replaces some damaged files.
     let files = damaged_files(path);
-    let node = open_node(&url).map_err(|error| match error {
+    let openable = openable(&url)?;
+    let node = open_node(&openable.url).map_err(|error| match error {
         // This error already has its next step.
         RecoveryError::Incomplete { .. } => Failure::from(error),
         error => with_steps(Failure::from(error), path),
@@ -75,6 +76,8 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let mut node = node.accept_data_loss();
     let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())));
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
+    // A volume snapshot may report no free space.
+    let free = free.filter(|_| openable.url == url);
     let known = Known { node: &node, url: &url, path };
     let mut problems = problems(&known, data.as_ref().err());
     for error in files.map_err(RecoveryError::from)? {

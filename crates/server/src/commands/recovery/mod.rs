@@ -6,6 +6,7 @@ mod import;
 mod interrupted;
 mod load;
 pub(crate) mod lost_writes;
+mod read_only;
 mod recover;
 mod restore;
 pub(crate) mod salvage;

@@ -9,7 +9,11 @@ use coracle::{
     storage::{Result, StorageError},
 };
 
-use super::{LossArgs, salvage, warn_of_other_groups};
+use super::{
+    LossArgs,
+    read_only::{Openable, openable},
+    salvage, warn_of_other_groups,
+};
 use crate::{
     commands::progress,
     common::{
@@ -22,7 +26,7 @@ use crate::{
 pub(super) struct Source {
     pub(super) input: Input,
     /// Keeps the data open while it is read.
-    _node: Option<StoppedNode>,
+    _node: Option<(StoppedNode, Openable)>,
 }
 
 impl Source {
@@ -38,7 +42,8 @@ impl Source {
 
     fn of_node(name: &str, url: &StorageUrl, loss: LossArgs) -> Outcome<Source> {
         let directory = if let StorageUrl::File { path, .. } = url { Some(path.as_path()) } else { None };
-        let node = open_node(url).map_err(|error| match &error {
+        let data = openable(url)?;
+        let node = open_node(&data.url).map_err(|error| match &error {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { .. })) => {
                 let failure = Failure::new(Code::Configuration, error.to_string());
                 let text = "If this node is running, back up the cluster instead; there is no need to stop it:";
@@ -53,7 +58,7 @@ impl Source {
             out::message(format_args!("warning: {name} ends at entry {end}; other members may have later writes"));
         }
         let input = Input { name: name.to_owned(), reader: Box::new(node.backup()?), bytes: None };
-        Ok(Source { input, _node: Some(node) })
+        Ok(Source { input, _node: Some((node, data)) })
     }
 
     /// Reads and verifies a key-value backup, and calls `visit` with each key.
