@@ -162,7 +162,11 @@ impl LocalKv {
         let unsupported =
             || Error::Unsupported("backups are disabled; enable them with LocalKv::with_backups".to_owned());
         let request = self.backups.as_ref().ok_or_else(unsupported)?.request();
-        self.answered(self.node.query(request.query.clone(), consistency).await)?;
+        let query = request.query.clone();
+        self.answered(match consistency {
+            Consistency::Stale => self.node.rescue_query(query).await,
+            _ => self.node.query(query, consistency).await,
+        })?;
         request.snapshot().ok_or_else(|| Error::Protocol("the state machine did not take the backup".to_owned()))
     }
 
@@ -316,6 +320,10 @@ impl LocalKv {
             RejectReason::NoQuorum => Error::Unavailable("timed out waiting for a quorum".to_owned()),
             RejectReason::Stopped => Error::Closed,
             RejectReason::ChangeInProgress => Error::Unavailable("a membership change is in progress".to_owned()),
+            RejectReason::Withdrawn => {
+                let why = self.node.withdrawal().map(|why| format!("{why}, so ")).unwrap_or_default();
+                Error::Unavailable(format!("{why}{reason}"))
+            }
             _ => Error::Unavailable("the node rejected the request".to_owned()),
         }
     }

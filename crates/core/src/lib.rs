@@ -65,7 +65,9 @@ pub use input::{Input, LogRead, Recovered};
 pub use log_time::{LogTime, TIME_RESOLUTION};
 pub use membership::{Membership, MembershipChange, NodeRecord, Role as MemberRole};
 pub use message::{AppendResult, Body, Forwarded, InstallSnapshot, Message, SnapshotMeta};
-pub use output::{Base, CallOff, CalledOff, Event, Fatal, HardState, Outcome, Output, Persist, RejectReason};
+pub use output::{
+    Base, CallOff, CalledOff, Event, Fatal, HardState, Outcome, Output, Persist, RejectReason, Withdrawal,
+};
 pub use raft::{Progress, Raft, Role, Status, Usage};
 pub use rng::Rng;
 pub use runs::{EntryBatches, IntoRuns};

@@ -202,6 +202,24 @@ pub enum RejectReason {
         /// The reason it is invalid.
         why: &'static str,
     },
+    /// The node has [withdrawn](crate::Raft::withdraw) from its cluster. Use another node.
+    #[error("this node serves only backups, to protect its data; see its log")]
+    Withdrawn,
+}
+
+/// Reason why a replica has [withdrawn](crate::Raft::withdraw) from its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[non_exhaustive]
+pub enum Withdrawal {
+    /// The leader has other entries where this replica has committed ones. Either side may have the newest writes.
+    #[error("the leader, node {leader}, contradicts entries that this node has committed")]
+    Contradicted {
+        /// The leader.
+        leader: NodeId,
+    },
+    /// The store's files were deleted or moved, so its data may exist only as long as this process.
+    #[error("the data directory was deleted or moved")]
+    StorageLost,
 }
 
 /// Text of [`RejectReason::NotLeader`].
@@ -367,6 +385,8 @@ pub enum Event {
     /// The replica deletes its state to make room for the leader's snapshot, after a majority has verified its own.
     /// [`Event::StateRebuilt`] follows.
     StateGivenUp,
+    /// This replica has [withdrawn](crate::Raft::withdraw) from its cluster.
+    Withdrew(Withdrawal),
 }
 
 /// The reason a group stopped permanently. A group only ever stops because of its own disk or log, never because of a

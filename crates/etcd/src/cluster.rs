@@ -80,6 +80,11 @@ pub trait Cluster: Send + Sync {
         watch::channel(LeaderStatus::Known).1
     }
 
+    /// Returns whether the node refuses reads on purpose, and must not be restarted by a liveness probe.
+    fn has_withdrawn(&self) -> bool {
+        false
+    }
+
     /// Returns all members' active alarms, even without a leader. The default reports none.
     async fn alarms(&self) -> Vec<pb::AlarmMember> {
         Vec::new()

@@ -85,6 +85,9 @@ async fn health(server: &Server, has: impl Fn(&str, &str) -> bool) -> Response<B
 }
 
 async fn read(server: &Server, at: ReadAt) -> Result<(), String> {
+    if at == ReadAt::Stale && server.root.cluster.has_withdrawn() {
+        return Ok(());
+    }
     let read = async {
         // Enabling history takes a leader, which a liveness check must not wait for.
         if at != ReadAt::Stale {

@@ -30,6 +30,8 @@ pub(crate) enum Control {
     StateFailing,
     /// A member wants a loaded state's position confirmed.
     StateQuestioned,
+    /// The store's files were deleted.
+    StorageLost,
 }
 
 pub(crate) enum Item {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use coracle_core::{GroupId, NodeId};
-use coracle_storage::{Identity, Store};
+use coracle_storage::{Identity, Store, internal::RequiredFiles};
 use coracle_transport::{Address, Transport};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch, time::timeout};
@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 use crate::{
     bootstrap::tombstone,
     clock::{Clock, PausedClock},
-    cluster::{disk_watch::DiskWatch, neighbors::Neighbors},
+    cluster::{disk_watch::DiskWatch, file_watch, neighbors::Neighbors},
     error::{Configuration, StartError},
     host::GroupHost,
     io::{
@@ -119,6 +119,14 @@ impl Process {
     fn spawn_tasks(&self) {
         let disk_watch = self.disk_watch.clone();
         self.spawn(async move { disk_watch.run().await });
+        if let Some(files) = self.store.store().and_then(|store| store.capabilities().get::<RequiredFiles>()) {
+            let host = self.host.clone();
+            self.spawn(async move {
+                let path = file_watch::wait_until_missing(files).await;
+                tracing::error!(path = %path.display(), "a file that this node needs no longer exists");
+                host.report_lost_storage();
+            });
+        }
         if let Some(neighbors) = self.host.neighbors.clone() {
             let transport = self.transport.clone();
             let store = self.store.clone();

@@ -24,6 +24,9 @@ pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
 /// Request ID that makes the state machine load a newer state. Ordinary request IDs never get this high.
 pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
 
+/// Marks the IDs of queries that a node answers even after it has withdrawn. The replica's own IDs use bit 59.
+pub(crate) const RESCUE: u64 = 1 << 58;
+
 /// Returns whether a query is a read barrier, which the state machine does not receive.
 pub(crate) fn is_barrier(request: RequestId) -> bool {
     request.0 & BARRIER != 0

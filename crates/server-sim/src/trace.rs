@@ -53,6 +53,9 @@ impl io::Write for Log {
         if text.contains("diverged") || text.contains("damaged") && !is_excused() {
             violation(format_args!("n{host} reports damage that no fault has caused: {}", text.trim()));
         }
+        if text.contains("no longer serves clients") {
+            violation(format_args!("n{host} withdraws although no fault calls for that: {}", text.trim()));
+        }
         // The network loses and delays bytes, but never alters them.
         if text.contains("invalid frame") {
             violation(format_args!("n{host} rejects a frame from a correct node: {}", text.trim()));

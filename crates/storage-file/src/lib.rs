@@ -75,11 +75,12 @@ use std::{
 
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
-    Durability, Identity, KvEngine, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
+    Capabilities, Durability, Identity, KvEngine, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
     files::{
         self, SnapshotDirs,
         identity::{self, IdentityFile},
     },
+    internal::RequiredFiles,
 };
 
 use crate::{
@@ -217,6 +218,10 @@ impl Store for FileStore {
 
     fn directory(&self) -> Option<&Path> {
         Some(&self.shared.path)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default().with(Arc::new(RequiredFiles::new(&self.shared.path, Path::new("log").join(mark::NAME))))
     }
 
     fn unflushed_bytes(&self) -> u64 {

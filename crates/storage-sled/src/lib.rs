@@ -57,8 +57,9 @@ use std::{
 
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
-    Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
+    Capabilities, Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
     files::{self, SnapshotDirs, identity},
+    internal::RequiredFiles,
 };
 use parking_lot::Mutex;
 
@@ -165,6 +166,10 @@ impl Store for SledStore {
 
     fn directory(&self) -> Option<&Path> {
         Some(&self.shared.path)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default().with(Arc::new(RequiredFiles::new(&self.shared.path, "db")))
     }
 
     fn identity(&self) -> Result<Option<Identity>> {

@@ -71,7 +71,7 @@ impl Node {
         match &self.parts.local {
             Some(local) => local.backup_at(Consistency::Stale).await,
             None => Err(coracle_level::Error::Unsupported(
-                "a custom state machine is backed up through a snapshot of a current replica; without a quorum, copy the stopped node's storage".to_owned(),
+                "a custom state machine is backed up through a snapshot of a current replica; without a quorum, copy the stopped node's storage, or save the state with a query if that storage was deleted".to_owned(),
             )),
         }
     }

@@ -114,6 +114,7 @@ impl Raft {
             installing,
             reads,
             last_log_request,
+            withdrawal,
             fatal,
             // Like an option.
             injected: _,
@@ -136,7 +137,7 @@ impl Raft {
             leader.map(|leader| leader.canonical(clock, *last_log_request)),
         );
         let timers = (is_armed, vote_hold.canonical(clock), clock.is_armed(*weakened_until));
-        let vote = (config.id, *term, *voted_for, *commit_index, *fatal, *is_rejoining);
+        let vote = (config.id, *term, *voted_for, *commit_index, *fatal, *withdrawal, *is_rejoining);
         let idle = (preference.canonical(clock), hibernation.canonical(clock));
         let repair = repair.canonical(clock, *last_log_request);
         let parts = (following.canonical(clock), persistence.canonical(clock), repair, reads.canonical(clock));

@@ -90,6 +90,9 @@ impl Raft {
             if let Some(fault) = self.find_entries_fault(prev_log_index, prev_log_term, &entries) {
                 return self.report_fault(from, fault);
             }
+            if self.entries_contradict_committed(prev_log_index, prev_log_term, &entries) {
+                return self.on_contradiction(from, "entries that conflict with committed entries");
+            }
             // Each leader has all committed entries (Raft §5.4.3), so the check can only fail after them.
             if prev_log_index > self.commit_index && self.log.term_at(prev_log_index) != Some(prev_log_term) {
                 return self.reject_entries(from, prev_log_index, prev_log_term);
@@ -128,8 +131,7 @@ impl Raft {
         is_whole
     }
 
-    /// Returns a description of the fault if no correct leader sends these entries: they have gaps or falling terms, or
-    /// contradict committed entries.
+    /// Returns a description of the fault if no correct leader sends these entries: they have gaps or falling terms.
     fn find_entries_fault(&self, prev: Index, prev_term: Term, entries: &[EntryBatch]) -> Option<&'static str> {
         if let Some(first) = entries.first() {
             let follows = entries.windows(2).all(|pair| pair[1].follows(&pair[0]));
@@ -140,15 +142,14 @@ impl Raft {
         if entries.last().is_some_and(|run| run.term() > self.term || run.last() > Index::MAX) {
             return Some("entries from a future term or out of range");
         }
-        let base = self.log.base().index;
-        let contradicts = |index: Index, term: Term| {
-            index >= base && index <= self.commit_index && self.log.term_at(index) != Some(term)
-        };
+        None
+    }
+
+    fn entries_contradict_committed(&self, prev: Index, prev_term: Term, entries: &[EntryBatch]) -> bool {
         // The term of the base is known, and the terms after it are not lower.
-        let committed_part = |run: &EntryBatch| run.slice(base, self.commit_index);
-        let contradicted = contradicts(prev, prev_term)
-            || entries.iter().filter_map(committed_part).any(|run| self.log.find_conflict(&run).is_some());
-        contradicted.then_some("entries that conflict with committed entries")
+        let committed_part = |run: &EntryBatch| run.slice(self.log.base().index, self.commit_index);
+        self.contradicts_committed(prev, prev_term)
+            || entries.iter().filter_map(committed_part).any(|run| self.log.find_conflict(&run).is_some())
     }
 
     /// Appends the entries that this log lacks. It truncates the log only at a conflict, so that a delayed, shorter

@@ -293,7 +293,8 @@ impl Raft {
     pub(super) fn seek_leader(&mut self) {
         let own = self.config.id;
         let membership = self.log.membership().1;
-        if self.hibernation.idle_timeout.is_none() || !self.may_signal() || membership.node(own).is_none() {
+        let is_member = membership.node(own).is_some() && self.withdrawal.is_none();
+        if self.hibernation.idle_timeout.is_none() || !self.may_signal() || !is_member {
             return;
         }
         let peers: Vec<NodeId> = membership.nodes.iter().map(|node| node.id).filter(|id| *id != own).collect();

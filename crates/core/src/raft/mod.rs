@@ -26,6 +26,7 @@
 //! | `repair.rs` | Damaged entries, and their repair from peers |
 //! | `rebuild.rs` | Replacing a damaged state |
 //! | `caretaker.rs` | Leadership without a state, only to hand over |
+//! | `withdrawal.rs` | A replica that leaves the protocol to protect its data |
 //! | `status.rs` | Public view of a replica |
 //! | `rules.rs` | Safety rules, which the simulator can break |
 //! | `queue.rs` | Queue for outputs |
@@ -59,6 +60,7 @@ mod snapshot;
 mod status;
 mod timeouts;
 mod transfer;
+mod withdrawal;
 
 use core::mem;
 
@@ -82,7 +84,7 @@ use self::{
 };
 use crate::{
     Body, Bug, Config, ConfigError, Event, Fatal, Index, Input, Membership, Message, NodeId, Outcome, Output,
-    Recovered, RejectReason, Rng, Term, Time, log::Log, quorum::Quorum, side_message::SideMessage,
+    Recovered, RejectReason, Rng, Term, Time, Withdrawal, log::Log, quorum::Quorum, side_message::SideMessage,
 };
 
 /// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many
@@ -133,6 +135,7 @@ pub struct Raft {
     reads: FollowerReads,
     /// Number of the last request for entries from the log.
     last_log_request: u64,
+    withdrawal: Option<Withdrawal>,
     fatal: Option<Fatal>,
     /// The server simulator's bug.
     injected: Option<Bug>,
@@ -202,6 +205,7 @@ impl Raft {
             installing: None,
             reads: FollowerReads::default(),
             last_log_request: 0,
+            withdrawal: None,
             fatal: None,
             injected: None,
             outputs: Outputs { dirty: Dirty::Everything, ..Outputs::default() },
@@ -299,6 +303,9 @@ impl Raft {
     /// Handles the messages that leaders and followers exchange all the time. All others go to
     /// [`handle_other_message`](Raft::handle_other_message).
     fn on_message(&mut self, message: Message) {
+        if self.withdrawal.is_some() {
+            return;
+        }
         if let Some(fault) = self.find_fault(&message) {
             self.outputs.dirty = Dirty::Everything;
             return self.report_fault(message.from, fault);

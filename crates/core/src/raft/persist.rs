@@ -293,6 +293,7 @@ impl Raft {
     pub(super) fn may_campaign_without_state(&self) -> bool {
         !self.persistence.is_slow
             && !self.persistence.is_full
+            && self.withdrawal.is_none()
             && self.installing.is_none()
             && self.has_whole_log()
             && self.log.may_vote(self.config.id, self.commit_index)

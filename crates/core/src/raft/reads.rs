@@ -273,6 +273,9 @@ impl Raft {
         if !self.is_read_response(from, nonce, sequence) {
             return;
         }
+        if index.is_some_and(|index| self.contradicts_read_index(index)) {
+            return self.on_contradiction(from, "a read index that conflicts with committed entries");
+        }
         let Some(request) = self.reads.request.take() else { return };
         self.reads.answer_time = self.now.since(request.first_sent_at);
         for (first, count) in request.reads {

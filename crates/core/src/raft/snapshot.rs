@@ -67,7 +67,7 @@ impl Raft {
             return self.report_fault(from, "a snapshot with an impossible index or term");
         }
         if self.contradicts_committed(meta.last_included_index, meta.last_included_term) {
-            return self.report_fault(from, "a snapshot that conflicts with committed entries");
+            return self.on_contradiction(from, "a snapshot that conflicts with committed entries");
         }
         if self.is_state_abandoned() {
             // The leader sends the piece again.
@@ -105,7 +105,7 @@ impl Raft {
     pub(super) fn on_snapshot_received(&mut self, meta: Box<SnapshotMeta>) {
         // More entries may have been committed since the first piece arrived.
         let is_contradicted = self.contradicts_committed(meta.last_included_index, meta.last_included_term);
-        let is_busy = self.installing.is_some() || self.is_state_abandoned();
+        let is_busy = self.installing.is_some() || self.is_state_abandoned() || self.withdrawal.is_some();
         if self.is_leader() || is_busy || !self.needs(&meta) || is_contradicted {
             return self.request_ack();
         }

@@ -5,6 +5,7 @@ pub(crate) mod background;
 pub(crate) mod bootstrap_control;
 pub(crate) mod bootstrap_state;
 pub(crate) mod disk_watch;
+pub(crate) mod file_watch;
 pub(crate) mod format_support;
 pub(crate) mod known_peers;
 pub(crate) mod member_requests;

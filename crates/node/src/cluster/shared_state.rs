@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term};
+use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term, Withdrawal};
 use coracle_replica::Founder;
 use coracle_storage::MachineId;
 use coracle_transport::{Address, GroupHello, LogLimit, Refusal, links::LOG_INTERVAL};
@@ -55,6 +55,7 @@ pub(crate) struct SharedNodeState {
     pub(crate) majority_room: watch::Sender<u64>,
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
+    pub(crate) withdrawal: OnceLock<Withdrawal>,
     /// Link to the state machine, if its state lives outside the store.
     external: OnceLock<Arc<ExternalLink>>,
     state: Mutex<State>,
@@ -130,6 +131,7 @@ impl SharedNodeState {
             applied: watch::Sender::new(Index::ZERO),
             majority_room: watch::Sender::new(u64::MAX),
             fatal: OnceLock::new(),
+            withdrawal: OnceLock::new(),
             external: OnceLock::new(),
             state: Mutex::new(state),
         }

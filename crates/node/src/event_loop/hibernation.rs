@@ -65,6 +65,15 @@ impl EventLoop {
         }
     }
 
+    /// Tells hibernating peers that this process's heartbeats no longer stand in for this replica.
+    pub(super) fn announce_stop(&self) {
+        if let Some(neighbors) = &self.hibernation.neighbors {
+            for peer in self.state.peer_ids() {
+                neighbors.announce_stop(&*self.transport, self.state.group(), peer);
+            }
+        }
+    }
+
     pub(super) fn unwatch_process(&mut self, peer: NodeId) {
         if let Some(neighbors) = &self.hibernation.neighbors {
             neighbors.unwatch(self.state.group(), peer);

@@ -12,11 +12,12 @@ mod refresh;
 mod report;
 mod stopwatch;
 mod wait;
+mod withdrawal;
 
 use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, Persist, RejectReason, Role, Status, Time};
+use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, Persist, RejectReason, Role, Status, Time, Withdrawal};
 use coracle_replica::{Completion, Consistency, Effect, Input, Replica, RequestError, RequestId, RequestMap};
 use coracle_storage::Store;
 use coracle_transport::Transport;
@@ -45,7 +46,7 @@ use crate::{
     options::GroupOptions,
     pacing::Pacer,
     process::Process,
-    request::{Outcome, OutcomeQueue, RECORD_REQUEST, Request, is_barrier},
+    request::{Outcome, OutcomeQueue, RECORD_REQUEST, RESCUE, Request, is_barrier},
 };
 
 /// Minimum interval between status updates. Events publish the status immediately.
@@ -270,6 +271,9 @@ impl EventLoop {
     fn process(&mut self, now: Time, item: Item) {
         let input = match item {
             Item::Request(Request { id, input, waiter }) => {
+                if self.replica.raft().withdrawal().is_some() && id.0 & RESCUE == 0 {
+                    return waiter.complete(Err(RequestError::Rejected(RejectReason::Withdrawn)));
+                }
                 if id == RECORD_REQUEST && !self.is_current(&input) {
                     return waiter.complete(Err(RequestError::Rejected(RejectReason::ChangeInProgress)));
                 }
@@ -313,6 +317,7 @@ impl EventLoop {
             Item::Control(Control::Copied) => return self.emit(NodeEvent::Copied),
             Item::Control(Control::StateFailing) => return self.report_state_failure(),
             Item::Control(Control::StateQuestioned) => return self.answer_state_questions(),
+            Item::Control(Control::StorageLost) => return self.replica.withdraw(now, Withdrawal::StorageLost),
             Item::DiskRoom { room, applied } => return self.set_disk_room(now, room, applied),
             Item::PeerProcess { peer, is_down } => return self.set_peer_down(now, peer, is_down),
             Item::LeaderPriority(priority) => return self.replica.set_leader_priority(now, priority),
@@ -363,6 +368,9 @@ impl EventLoop {
 
     /// Passes a storage completion to the replica, and reports any problem in it. A recurring problem is logged once.
     pub(crate) fn complete(&mut self, now: Time, completion: Completion) {
+        if self.withdraws_after(now, &completion) {
+            return;
+        }
         self.measure_completion(&completion);
         match &completion {
             Completion::Applied { applied, .. } => {
@@ -510,6 +518,7 @@ impl EventLoop {
             Event::Irreparable { at } => {
                 tracing::error!(%at, "no other member has the damaged entry; waiting for a leader elected without this node to overwrite it. If the other members have no quorum, only a copy of this node's disk can restore the entry");
             }
+            Event::Withdrew(reason) => self.report_withdrawal(*reason),
             Event::Repaired => tracing::info!("repaired the log"),
             Event::StateDamaged | Event::StateGivenUp => self.report_abandoned_state(now),
             Event::StateRebuilt { index } => self.report_rebuilt_state(*index),

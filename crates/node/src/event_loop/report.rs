@@ -197,7 +197,7 @@ fn observation(event: &NodeEvent) -> Observation {
         NodeEvent::Copied
         | NodeEvent::SnapshotRefused { .. }
         | NodeEvent::CommandSkipped { .. }
-        | NodeEvent::Replica(Event::Irreparable { .. }) => Observation::Error(event.clone()),
+        | NodeEvent::Replica(Event::Irreparable { .. } | Event::Withdrew(_)) => Observation::Error(event.clone()),
         NodeEvent::Removed
         | NodeEvent::QuorumLost
         | NodeEvent::SnapshotGivenUp { .. }

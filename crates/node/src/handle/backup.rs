@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_core::{GroupId, Index, RejectReason, SnapshotMeta};
-use coracle_replica::RequestError;
+use coracle_core::{GroupId, Index, RejectReason, SnapshotMeta, Withdrawal};
+use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
 use coracle_storage::{MachineId, SnapshotStore, StorageError};
 
 use crate::{
@@ -13,12 +13,29 @@ use crate::{
         forward::{Attempts, Failure},
     },
     io::resources::StoreInfo,
+    request::RESCUE,
 };
 
 impl Node {
     /// Returns the kind and name of this node's state machine.
     pub fn machine_id(&self) -> &MachineId {
         &self.shared.state.bootstrap.machine
+    }
+
+    /// Returns why this node has withdrawn from its cluster, if it has. It then keeps running, but rejects all requests
+    /// except [`rescue_query`](Node::rescue_query). Save its data before you stop it.
+    pub fn withdrawal(&self) -> Option<Withdrawal> {
+        self.shared.state.withdrawal.get().copied()
+    }
+
+    /// Like a [stale](Consistency::Stale) [query](Node::query), but also answered after a
+    /// [withdrawal](Node::withdrawal), when the state may have diverged from the cluster's. Use it only to save data.
+    ///
+    /// # Errors
+    /// Fails if the node has stopped, or its state is being replaced.
+    pub async fn rescue_query(&self, query: impl Into<Bytes>) -> Result<Reply, RequestError> {
+        let request = RequestId(self.next_request().0 | RESCUE);
+        self.submit_as(request, Input::Query { request, query: query.into(), consistency: Consistency::Stale }).await
     }
 
     /// Like [`Node::read_barrier`], but retries across elections.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId};
+use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId, Withdrawal};
 use coracle_transport::{Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
@@ -58,6 +58,8 @@ struct State {
     suspects: BTreeSet<GroupId>,
     /// Number of registrations issued so far.
     registrations: u64,
+    /// Whether the store's files were deleted.
+    is_storage_lost: bool,
 }
 
 impl State {
@@ -114,6 +116,9 @@ impl GroupHost {
         if state.groups.len() >= GROUPS_MAX {
             return Err(Configuration::TooManyGroups { max: GROUPS_MAX });
         }
+        if state.is_storage_lost {
+            return Err(Configuration::Invalid { what: Withdrawal::StorageLost.to_string() });
+        }
         let join_requests = Arc::new(JoinRequests::new());
         state.registrations += 1;
         let registration = state.registrations;
@@ -121,6 +126,14 @@ impl GroupHost {
         self.group_count.send_replace(state.groups.len());
         drop(state);
         Ok(Registration { host: self, group, is_unfinished: false })
+    }
+
+    /// Makes all groups withdraw, and refuses new ones (C36).
+    pub(crate) fn report_lost_storage(&self) {
+        self.state.write().is_storage_lost = true;
+        for group in self.select(|_| true) {
+            group.inbox.push_control(Control::StorageLost);
+        }
     }
 
     pub(crate) fn groups(&self) -> Vec<GroupId> {

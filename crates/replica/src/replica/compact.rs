@@ -147,6 +147,9 @@ impl Compaction {
 impl Replica {
     /// Begins to compact the log if it is over its limits.
     pub(super) fn consider_compaction(&mut self) {
+        if self.raft.withdrawal().is_some() {
+            return;
+        }
         self.flush_for_repair();
         if !self.compaction.is_due || self.compaction.activity != Activity::Nothing || self.is_behind_log() {
             return;

@@ -73,7 +73,7 @@ impl Replica {
         self.raft.transfer_candidates()
     }
 
-    fn poll_again(&mut self) {
+    pub(super) fn poll_again(&mut self) {
         (self.core_idle, self.is_drained) = (None, false);
     }
 

@@ -51,7 +51,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use coracle_core::{
     Body, Bug, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status,
-    Term, Time, WriteSeq, internal::SideMessage,
+    Term, Time, Withdrawal, WriteSeq, internal::SideMessage,
 };
 use coracle_storage::internal::simulator;
 
@@ -262,6 +262,14 @@ impl Replica {
         // The core may have to wake earlier.
         (self.core_idle, self.is_drained) = (None, false);
         Ok(())
+    }
+
+    /// Makes this replica ignore its peers until it is restarted; see [`Raft::withdraw`]. It still answers stale
+    /// queries, which a driver should allow only for backups.
+    pub fn withdraw(&mut self, now: Time, reason: Withdrawal) {
+        self.now = self.now.max(now);
+        self.raft.withdraw(self.now, reason);
+        self.poll_again();
     }
 
     /// Returns the Raft core. Querying it is cheaper than [`Replica::status`], which makes a copy.

@@ -66,7 +66,8 @@ impl Replica {
 
     /// Polls the state machine for damage that it found in the background. Call this every second or so.
     pub fn check_state(&mut self) {
-        if self.rebuilding.health.is_some() && !self.is_stopped && !self.is_state_abandoned() {
+        let is_active = !self.is_stopped && self.raft.withdrawal().is_none();
+        if self.rebuilding.health.is_some() && is_active && !self.is_state_abandoned() {
             self.effects.late.push_back(Effect::State(StateEffect::Query { request: CHECK, query: Bytes::new() }));
         }
     }

@@ -31,8 +31,8 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let millis = started.elapsed().as_millis();
     let remaining = cluster.timeout().saturating_sub(started.elapsed());
     let problems = join_all(cluster.endpoints.iter().map(|endpoint| read_problem(&client, endpoint, remaining)));
-    let (views, problems) = tokio::join!(client.statuses(), problems);
-    if let Some(clusters) = status::different_clusters(&views) {
+    let (views, problems) = tokio::join!(timeout(remaining, client.statuses()), problems);
+    if let Some(clusters) = status::different_clusters(&views.unwrap_or_default()) {
         return Err(Failure::new(Code::Unavailable, clusters));
     }
     let problems: Vec<String> = problems.into_iter().flatten().collect();

@@ -1,6 +1,7 @@
 //! A queue in front of standard error, so that a stalled log collector never blocks a node.
 
 use std::{
+    backtrace::{Backtrace, BacktraceStatus},
     collections::VecDeque,
     io::{self, Write},
     mem, panic,
@@ -72,9 +73,14 @@ pub(crate) fn start_queue() -> io::Result<()> {
             });
         }
     })?;
-    let print_panic = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        if flush() { print_panic(info) } else { write(format!("{info}\n"), Priority::Essential) }
+    panic::set_hook(Box::new(|info| {
+        let thread = thread::current();
+        let backtrace = Backtrace::capture();
+        let backtrace =
+            if backtrace.status() == BacktraceStatus::Captured { backtrace.to_string() } else { String::new() };
+        write(format!("thread '{}' {info}\n{backtrace}", thread.name().unwrap_or("<unnamed>")), Priority::Essential);
+        // The process may be about to end.
+        flush();
     }));
     Ok(())
 }
@@ -87,9 +93,11 @@ pub(crate) fn write(line: String, priority: Priority) {
     }
 }
 
-/// Waits until the lines so far are written. Returns `false` if the reader has stalled.
-pub(crate) fn flush() -> bool {
-    QUEUE.get().is_none_or(|queue| queue.flush(STALL_TIMEOUT))
+/// Waits until the lines so far are written, or the reader has stalled.
+pub(crate) fn flush() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush(STALL_TIMEOUT);
+    }
 }
 
 impl Queue {
@@ -127,6 +135,7 @@ impl Queue {
         self.written.notify_all();
     }
 
+    /// Returns `false` if the reader has stalled.
     fn flush(&self, stall_timeout: Duration) -> bool {
         let mut state = self.state.lock();
         let mut goal = state.pushed;

@@ -1,10 +1,14 @@
 //! Failures around a node that leave it running.
 
 use std::{
+    fs,
     io::{BufRead, BufReader, Write},
+    net::TcpStream,
     os::{fd::OwnedFd, unix::net::UnixStream},
     process::Command,
 };
+
+use coracle_wait::wait_until;
 
 use crate::cli::{Served, run};
 
@@ -69,5 +73,32 @@ fn read_only_directory_is_checked_backed_up_and_restored() {
         }
 
         assert_eq!(Served::start(&["--storage", &restored]).ok(&["get", "key"]), "value");
+    }
+}
+
+#[test]
+fn c36_node_whose_directory_is_deleted_refuses_clients_and_serves_a_backup() {
+    for (engine, options) in [("file", ""), ("file", "?state=memory"), ("sled", "")] {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name).display().to_string();
+        let storage = format!("{engine}:{}{options}", path("data"));
+        let node = Served::start(&["--storage", &storage, "--etcd", "--log-entries-max", "4"]);
+        let large = "large".repeat(20_000);
+        node.ok(&["put", "key", &large]);
+
+        fs::remove_dir_all(path("data")).unwrap();
+
+        // With `state=memory`, these writes cause a snapshot, which fails.
+        wait_until("the node refuses writes", || node.run(&["put", "other", "1", "--timeout", "1s"]).0 != 0);
+        wait_until("the node refuses even stale reads", || {
+            node.run(&["get", "key", "--stale", "--timeout", "1s"]).2.contains("data directory was deleted")
+        });
+        let mut probe = TcpStream::connect(&node.api).unwrap();
+        probe.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        assert_eq!(BufReader::new(probe).lines().next().unwrap().unwrap(), "HTTP/1.1 200 OK");
+        node.ok(&["backup", "--stale", &path("backup")]);
+        let restored = format!("file:{}", path("restored"));
+        assert_eq!(run(&["restore", &path("backup"), "--storage", &restored]).0, 0);
+        assert_eq!(Served::start(&["--storage", &restored]).ok(&["get", "key"]), large);
     }
 }

@@ -123,7 +123,9 @@ impl LocalNode {
         let expiry = self.certificate_expiry();
         let Notes { mut names, last_backup_ms, .. } = self.monitor.notes.borrow().clone();
         let named = |it: &pb::Member| Some(pb::MemberName { node_id: it.node_id, name: names.remove(&it.node_id)? });
-        let not_ready = if self.node.is_running() {
+        let not_ready = if self.node.withdrawal().is_some() {
+            Some("this node serves only backups, to protect its data; see its log before you restart it")
+        } else if self.node.is_running() {
             let incomplete = (!self.settings.completeness.is_complete()).then_some(INCOMPLETE);
             readiness::problem(&status, expiry, &self.monitor.leader_commits.lock()).or(incomplete)
         } else {

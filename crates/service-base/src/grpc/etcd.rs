@@ -69,6 +69,10 @@ impl Cluster for Members {
         self.local.leader_status.subscribe()
     }
 
+    fn has_withdrawn(&self) -> bool {
+        self.local.node.withdrawal().is_some()
+    }
+
     async fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.alarms.list(&self.local).await
     }

@@ -486,6 +486,12 @@ impl World {
             RaftEvent::SpaceFound => self.reach(Milestone::SpaceFound),
             RaftEvent::TransferAborted { to: Some(_) } => self.reach(Milestone::TransferTimedOut),
             RaftEvent::Compacted { .. } => self.report.compactions += 1,
+            RaftEvent::Withdrew(reason) => {
+                return Err(Violation::new(
+                    Invariant::NoPanic,
+                    format!("n{node} withdraws in a correct cluster: {reason}"),
+                ));
+            }
             // The leader may report a lost log when a rejection arrives after a later acknowledgement.
             // A node with an earlier build rejects the entry that upgrades the format.
             RaftEvent::PeerFault { .. } if self.network.may_reorder() || self.shape.is_upgraded => {}

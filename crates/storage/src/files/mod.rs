@@ -8,6 +8,7 @@ pub mod identity;
 mod locks;
 mod positional;
 mod private;
+pub(crate) mod required;
 mod snapshot;
 mod volume;
 

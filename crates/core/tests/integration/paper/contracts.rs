@@ -456,8 +456,11 @@ fn h68_entries_that_contradict_the_logs_start_are_a_fault() {
     receive(&mut cluster, 2, 5, append((2, 1), vec![run(3, 1, 4)]));
     assert_eq!(faults(&mut cluster), 1);
     assert_eq!(cluster.raft(id(1)).status().last_index, Index(4));
+    assert!(cluster.raft(id(1)).withdrawal().is_some());
+
+    let mut cluster = compacted_follower();
     receive(&mut cluster, 2, 5, append((2, 3), vec![run(3, 3, 4)]));
-    assert_eq!(faults(&mut cluster), 1);
+    assert_eq!(faults(&mut cluster), 0);
     assert_eq!(cluster.raft(id(1)).status().last_index, Index(6));
 }
 

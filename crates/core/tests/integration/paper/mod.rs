@@ -17,3 +17,4 @@ mod safety;
 mod slowness;
 mod snapshots;
 mod transfer;
+mod withdrawal;
