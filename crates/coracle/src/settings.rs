@@ -259,9 +259,13 @@ macro_rules! group_setters {
 
         /// Sets the election timeout. A node that does not hear from a leader for a random time in this range starts an
         /// election. Default: 500 ms to 1 s.
+        ///
+        /// A leader steps down if a log write takes longer than both 2 s and the end of this range.
         pub fn election_timeout(mut self, timeout: std::ops::RangeInclusive<std::time::Duration>) -> Self {
-            self.options.replica.raft.election_timeout_min = *timeout.start();
-            self.options.replica.raft.election_timeout_max = *timeout.end();
+            let raft = &mut self.options.replica.raft;
+            raft.election_timeout_min = *timeout.start();
+            raft.election_timeout_max = *timeout.end();
+            raft.disk_write_max = raft.disk_write_max.max(*timeout.end());
             self
         }
 
