@@ -211,8 +211,8 @@ pub trait KvStore: Send + Sync {
     ///
     /// # Errors
     /// Fails if the data cannot be synced. The caller must not retry: the operating system may have dropped the data
-    /// that it could not write. The exception is [`StorageError::Full`](crate::StorageError::Full), which means that the
-    /// store has lost nothing and is waiting for space, so a failed sync must never return it.
+    /// that it could not write. The exception is [`StorageError::Full`](crate::StorageError::Full): the store has lost
+    /// nothing and is waiting for space, so a failed sync must never return it.
     fn flush(&self) -> Result<Index>;
 
     /// Starts replacing all data.

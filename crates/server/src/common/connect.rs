@@ -149,7 +149,7 @@ const GRACE: Duration = Duration::from_millis(20);
 /// The client's maximum retry backoff. It can give up this long before its deadline, when no further pause fits.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// Time that a command waits for its session to close: enough to send the request, and to get a healthy cluster's reply.
+/// Time that a command waits for its session to close: enough to send the request, and for a healthy cluster to reply.
 const CLOSE_WAIT_MIN: Duration = Duration::from_millis(100);
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
 
