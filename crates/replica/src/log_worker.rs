@@ -31,6 +31,7 @@ impl LogWorker {
 
     /// Reads the entries `from..=to`: at most `bytes_max`, but at least one entry.
     pub fn read(&self, request: u64, from: Index, to: Index, bytes_max: usize) -> Completion {
+        probes::LOG_READ_REQUESTED.widen();
         if request == SCRUB_READ {
             self.log.evict(self.group, from, to, bytes_max);
         }

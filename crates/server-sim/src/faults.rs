@@ -158,7 +158,7 @@ impl Faults<'_> {
             Lag => {
                 let until = if self.rng.bool() { until } else { os::now() };
                 if self.rng.bool() {
-                    self.start_slow_reads(host, until + COMPACTION_TIMEOUT);
+                    self.start_held_reads(host, until + COMPACTION_TIMEOUT);
                 }
                 self.lag(host, until);
             }
@@ -194,9 +194,9 @@ impl Faults<'_> {
         }
     }
 
-    /// Slows down a node's reads, including that of its whole state for a comparison of the replicas.
-    fn start_slow_reads(&self, host: Host, until: Duration) {
-        self.probes.slow_down_reads(host, until);
+    /// Holds a node's reads, including that of its whole state for a comparison of the replicas.
+    fn start_held_reads(&self, host: Host, until: Duration) {
+        self.probes.hold_reads(host, until);
         self.administer(Verify, host);
         sleep(millis(200) + self.cluster.shape.link_delay_max * 8);
     }

@@ -9,6 +9,7 @@ use std::{
 
 use coracle_level::internal::probes as level;
 use coracle_redis::internal::probes as redis;
+use coracle_replica::internal::probes as replica;
 use coracle_storage::internal::simulator::{self, Bug, Gap, Mark, Probe, Recheck, Simulator};
 use coracle_storage_redb::internal::probes as redb;
 use fastrand::Rng;
@@ -28,12 +29,12 @@ use crate::{
 /// Precedes a probe's name in the trace, where a seed reaches it for the first time.
 pub(crate) const REACHED: &str = " PROBE ";
 
-/// Gaps in which only a merge can interfere. They block no request, so every seed with holds widens them.
-const MERGE_GAPS: [Gap; 2] = [redb::VALUES_READ_FOR_MOVE, redb::REWRITE_STEP];
+/// Rare gaps in which only a merge or a compaction can interfere, so every seed with holds widens them.
+const MERGE_GAPS: [Gap; 3] = [redb::VALUES_READ_FOR_MOVE, redb::REWRITE_STEP, replica::LOG_READ_REQUESTED];
 const MERGE_WAIT: Duration = Duration::from_secs(3);
 /// Gaps in reads that an installed snapshot can overtake.
 const READ_GAPS: [Gap; 3] = [level::LONG_READ_STEP, level::SNAPSHOT_PIECE, redis::ROW_READ];
-const READ_WAIT: Duration = Duration::from_secs(1);
+const INSTALLED: [Mark; 2] = [replica::SNAPSHOT_FILE_INSTALLED, replica::SNAPSHOT_ROWS_INSTALLED];
 
 /// Returns the probes of all crates.
 pub(crate) fn all() -> impl Iterator<Item = Probe> {
@@ -76,8 +77,8 @@ struct Holds {
     rng: Rng,
     /// The gaps that this seed widens, and the time from which each may hold a thread again.
     next: BTreeMap<&'static str, Duration>,
-    /// The node whose reads are held at every step, and the time at which that ends.
-    slow_reads: Option<(Host, Duration)>,
+    /// The node whose reads wait until it has installed a snapshot, and the time at which they continue anyway.
+    held_reads: Option<(Host, Duration)>,
 }
 
 impl Probes {
@@ -86,7 +87,7 @@ impl Probes {
         let is_held = |gap: &Gap| rng.u8(..100) < percent || percent > 0 && MERGE_GAPS.contains(gap);
         let gaps = all().filter_map(|probe| if let Probe::Gap(gap) = probe { Some(gap) } else { None });
         let next = gaps.filter(is_held).map(|Gap(name)| (name, Duration::ZERO)).collect();
-        let holds = Mutex::new(Holds { rng, next, slow_reads: None });
+        let holds = Mutex::new(Holds { rng, next, held_reads: None });
         let probes = Probes { injected, shape: shape.clone(), pace: OnceLock::new(), holds, reached: Mutex::default() };
         let probes = Box::leak(Box::new(probes));
         simulator::install(probes);
@@ -98,19 +99,20 @@ impl Probes {
         self.pace.get_or_init(|| pace);
     }
 
-    /// Holds a node's reads at every step, so that some are in progress whenever its state is replaced.
-    pub(crate) fn slow_down_reads(&self, host: Host, until: Duration) {
-        self.holds.lock().slow_reads = Some((host, until));
+    /// Holds a node's reads midway until it has installed a snapshot, but not beyond `until`.
+    pub(crate) fn hold_reads(&self, host: Host, until: Duration) {
+        self.holds.lock().held_reads = Some((host, until));
+    }
+
+    fn are_reads_held(&self) -> bool {
+        self.holds.lock().held_reads.is_some_and(|(host, until)| host == os::host() && os::now() < until)
     }
 
     /// Returns the time for which to hold a thread that has reached `gap`. A pause after each hold keeps a gap on a hot
     /// path from taking the whole seed, while a rare gap is held almost every time. The fewer gaps a seed widens, the
     /// more often it holds each.
     fn draw_hold(&self, gap: Gap) -> Option<Duration> {
-        let Holds { rng, next, slow_reads } = &mut *self.holds.lock();
-        if READ_GAPS.contains(&gap) && slow_reads.is_some_and(|(host, until)| host == os::host() && os::now() < until) {
-            return Some(READ_WAIT.mul_f64(rng.f64()));
-        }
+        let Holds { rng, next, .. } = &mut *self.holds.lock();
         let next = next.get_mut(gap.0).filter(|next| **next <= os::now())?;
         if MERGE_GAPS.contains(&gap) {
             return Some(MERGE_WAIT.mul_f64(rng.f64()));
@@ -122,16 +124,28 @@ impl Probes {
 
     fn widen(&self, gap: Gap) {
         let Some(pace) = self.pace.get().filter(|pace| os::now() < pace.end) else { return };
+        if READ_GAPS.contains(&gap) && self.are_reads_held() {
+            note(format_args!("hold at {} until a snapshot is installed", name(Probe::Gap(gap))));
+            return block(|| {
+                while self.are_reads_held() {
+                    sleep(millis(50));
+                }
+            });
+        }
         let Some(hold) = self.draw_hold(gap) else { return };
         note(format_args!("hold at {} for {hold:.3?}", name(Probe::Gap(gap))));
         count("threads held in a gap");
         pace.burst();
-        // A blocked worker would also stall the tasks and the I/O that are meant to overtake it.
-        if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
-            block_in_place(|| sleep(hold));
-        } else {
-            sleep(hold);
-        }
+        block(|| sleep(hold));
+    }
+}
+
+fn block(wait: impl FnOnce()) {
+    // A blocked worker would also stall the tasks and the I/O that are meant to overtake it.
+    if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        block_in_place(wait);
+    } else {
+        wait();
     }
 }
 
@@ -145,8 +159,12 @@ impl Simulator for Probes {
             if !matches!(probe, Probe::Bug(_)) && self.reached.lock().insert(name(probe)) {
                 note(format_args!("{REACHED}{}", name(probe)));
             }
-            if let Probe::Gap(gap) = probe {
-                self.widen(gap);
+            match probe {
+                Probe::Gap(gap) => self.widen(gap),
+                Probe::Mark(mark) if INSTALLED.contains(&mark) && self.are_reads_held() => {
+                    self.holds.lock().held_reads = None;
+                }
+                _ => {}
             }
             self.injected == Some(probe)
         })

@@ -13,6 +13,8 @@ coracle_storage::internal::simulator::declare_probes! {
     SNAPSHOT_INSTALLATION: Gap;
     /// A flush has begun at one index, and later entries are applied before it reports.
     BACKGROUND_FLUSH: Gap;
+    /// Entries are requested from the log, which may be compacted or truncated before they are read.
+    LOG_READ_REQUESTED: Gap;
 
     /// A log read finds that its entries were compacted or truncated after it was requested.
     LOG_READ_OUTDATED: Mark;

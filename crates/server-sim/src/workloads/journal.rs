@@ -61,7 +61,9 @@ impl Workload for Journal {
             eventually("the journal is written and read", || self.write_and_read(clients, host));
         }
         eventually("the journal's replicas are compared", || Ok(self.send(clients, host, &Request::Verify)?));
-        eventually("the journal is restored", || Ok(self.send(clients, host, &restore())?));
+        // A restore reads the identity file again, which a fault may have damaged on the fragile node.
+        let intact = clients.shape.fragile % clients.shape.nodes + 1;
+        eventually("the journal is restored", || Ok(self.send(clients, intact, &restore())?));
         let seen = self.0.lock();
         if let Some(text) = seen.rejected.iter().find(|text| seen.positions.contains_key(*text)) {
             violation(format_args!("{text} was rejected, but has been applied"));

@@ -78,7 +78,7 @@ enum Method {
     History,
     /// A range at one node, which may be behind.
     Etcd,
-    /// The same keys with `MGET`.
+    /// The same keys with `MGET`, directly or in a script.
     Redis,
     /// A snapshot that is not renewed, and may expire before it is read.
     Abandoned,
@@ -274,7 +274,10 @@ impl Values {
         let range = key(keys.start)..key(keys.end);
         let (revisions, rows) = match method {
             Method::Etcd => client.etcd(|etcd| read_stale(etcd, range))?,
-            Method::Redis => client.redis(|redis| get_stale(redis, keys.clone()))?,
+            Method::Redis => {
+                let is_scripted = client.rng.bool();
+                client.redis(|redis| get_stale(redis, keys.clone(), is_scripted))?
+            }
             _ => client.native(async |db| read(db, range, method, known, pause).await)?,
         };
         let labels = rows.into_iter().map(|(key, value)| (label(key), label(value))).collect();
@@ -294,10 +297,14 @@ fn read_stale(etcd: &Etcd, Range { start, end }: Range<String>) -> Outcome<Found
     Ok((revision..=revision, kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()))
 }
 
-fn get_stale(redis: &mut Redis, keys: Range<usize>) -> Outcome<Found> {
+fn get_stale(redis: &mut Redis, keys: Range<usize>, is_scripted: bool) -> Outcome<Found> {
     let keys: Vec<_> = keys.map(key).collect();
     redis.call(&["READONLY"])?;
-    let values = match redis.call(&[&["MGET".to_owned()], &keys[..]].concat())? {
+    let count = keys.len().to_string();
+    let script = ["EVAL_RO", "return redis.call('MGET', unpack(KEYS))", &count];
+    let command: &[&str] = if is_scripted { &script } else { &["MGET"] };
+    let words: Vec<&str> = command.iter().copied().chain(keys.iter().map(String::as_str)).collect();
+    let values = match redis.call(&words)? {
         Reply::List(values) if values.len() == keys.len() => values,
         other => violation(format_args!("MGET has returned {other:?}")),
     };
