@@ -137,7 +137,6 @@ impl Cursor {
 impl Pages {
     /// Fixes the revision, and reads the first page again at it.
     async fn open(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_kv::Result<Pages> {
-        let memory = store.account.reserve(Purpose::Read, PAGE_BYTES + PAGE_BYTES / 2).await?;
         let take_snapshot = async { Level::new(store.kv.clone()).snapshot().await.ok() };
         let snapshot = match at {
             _ if query.revision.is_some() => None,
@@ -147,6 +146,8 @@ impl Pages {
         };
         // The permissions are checked once, when the revision is known.
         let latest = store.probe(&query.range).await?;
+        // This may exceed a small budget, so it must follow all calls that reserve memory themselves.
+        let memory = store.account.reserve(Purpose::Read, PAGE_BYTES + PAGE_BYTES / 2).await?;
         let pinned = snapshot.as_ref().map(Snapshot::revision);
         query.revision = query.revision.or(pinned.is_none().then_some(latest));
         let (store, header) = (store.unmetered(), store.header(pinned.map_or(latest, |pinned| pinned.min(latest))));

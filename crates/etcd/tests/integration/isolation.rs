@@ -39,6 +39,16 @@ async fn c34_list_larger_than_the_client_memory_arrives_whole() {
 }
 
 #[tokio::test]
+async fn c34_list_of_several_pages_arrives_with_the_least_client_memory() {
+    let cluster = TestCluster::start(1).await;
+    let etcd = Etcd::serve_with(&cluster.node(0), 16 << 20).await;
+    for number in 0..6 {
+        put(&etcd.client, &format!("key{number}"), vec![number; 1_000_000]).await.unwrap();
+    }
+    assert_eq!(range(&etcd.client, all()).await.unwrap().kvs.len(), 6);
+}
+
+#[tokio::test]
 async fn c34_read_only_transaction_needs_no_log_entry() {
     let cluster = TestCluster::start(3).await;
     let follower = cluster.follower().await;
