@@ -133,10 +133,12 @@ fn run_seeds(options: &Options) -> Result<Tally> {
 
 fn report(options: &Options, tally: &Tally) -> Result<bool> {
     let Tally { seeds, counts, failures, .. } = tally;
-    ensure!(*seeds > 0, "no seed matches these options; some workloads need another --profile");
+    ensure!(*seeds > 0, "no seed has run; `ballast` needs --profile tiny-disks, and `space` needs full-disks");
     counts.iter().for_each(|(name, count)| println!("{count:>10}  {name}"));
     println!("     seeds  probe");
-    reachable().for_each(|probe| println!("{:>10}  {}", tally.seeds_at(probe).count(), probes::name(probe)));
+    for probe in reachable() {
+        println!("{:>10}  {} ({})", tally.seeds_at(probe).count(), probes::name(probe), probes::kind(probe));
+    }
     let cpu_time = os::children_cpu_time();
     let per_minute = |count: u64| count as f64 * 60.0 / cpu_time.as_secs_f64();
     let requests = counts.get("requests").copied().unwrap_or(0);
@@ -156,6 +158,12 @@ fn report(options: &Options, tally: &Tally) -> Result<bool> {
     if let Err(error) = history::check_verdicts(counts) {
         println!("{error}");
         return Ok(false);
+    }
+    if let Some(recheck @ Probe::Recheck(_)) = options.bug
+        && failures.is_empty()
+        && tally.seeds_at(recheck).next().is_none()
+    {
+        println!("no seed has reached {}, so switching it off has changed nothing", probes::name(recheck));
     }
     let unreached = tally.unreached();
     if options.reach_probes_within.is_some() && failures.is_empty() && !unreached.is_empty() {
@@ -180,7 +188,13 @@ fn first_failure(bug: Probe, seeds: impl Iterator<Item = Seed>, job: usize) -> R
             return Ok(Some(seed));
         }
     }
-    println!("{}: NOT FOUND by the {attempts} seeds that may show it; try more --seeds", probes::name(bug));
+    match attempts {
+        0 => println!(
+            "{}: NOT FOUND, because no seed reaches it or has what it needs; try more --seeds",
+            probes::name(bug)
+        ),
+        _ => println!("{}: NOT FOUND by the {attempts} seeds that may show it; try more --seeds", probes::name(bug)),
+    }
     Ok(None)
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
     let bug = match bug {
         Probe::Bug(bug) => bug,
         Probe::Recheck(redb::MOVED_ROW_CHANGED) => return has_holds && shape.has_small_limits && runs(Name::Values),
-        _ => return has_holds,
+        _ => return has_holds || shape.preemption_max.is_some(),
     };
     let has = |fault| shape.faults.contains(&fault);
     let has_files = shape.other_stores.is_empty();

@@ -63,6 +63,15 @@ pub(crate) fn name(probe: Probe) -> &'static str {
     name.strip_prefix("coracle-").unwrap_or(name)
 }
 
+pub(crate) fn kind(probe: Probe) -> &'static str {
+    match probe {
+        Probe::Gap(_) => "gap",
+        Probe::Mark(_) => "mark",
+        Probe::Recheck(_) => "recheck",
+        Probe::Bug(_) => "bug",
+    }
+}
+
 pub(crate) struct Probes {
     /// The deliberate bug, or the recheck that is switched off.
     injected: Option<Probe>,

@@ -10,7 +10,7 @@ use super::{Client, Workload, label};
 use crate::{
     clients::{APPLICATION, Clients, eventually},
     shape::{millis, pick, up_to},
-    trace::{count, violation},
+    trace::{count, note, violation},
 };
 
 const BRANCHES: u8 = 2;
@@ -91,8 +91,9 @@ impl Workload for Bank {
 }
 
 fn check_sum(read: Read, balances: &[i64]) {
-    if balances.iter().sum::<i64>() != TOTAL {
-        violation(format_args!("{read:?} has returned the balances {balances:?}"));
+    let sum: i64 = balances.iter().sum();
+    if sum != TOTAL {
+        violation(format_args!("{read:?} has returned a total of {sum}, not {TOTAL}: {balances:?}"));
     }
 }
 
@@ -110,6 +111,7 @@ impl Bank {
         let [from, to] = [0, 1].map(|branch| (branch, rng.u32(..self.numbers)));
         let amount = rng.i64(-50..50);
         let style = rng.u8(..8);
+        note(format_args!("bank: transfer from {from:?} to {to:?}, style {style}, amount {amount}"));
         if style < 4 {
             let mut batch = WriteBatch::new();
             batch.sublevel(accounts).increment(from, -amount)?.increment(to, amount)?;
