@@ -17,7 +17,7 @@ use super::{space, upgrade};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    node_state::{id, name, problem, role, with_details, with_diagnosis},
+    node_state::{WITHDRAWN, id, name, problem, role, with_details, with_diagnosis},
     out, text,
 };
 
@@ -121,7 +121,10 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
     lines.extend(views.iter().zip(details).flat_map(|(view, details)| timing(view, details)));
     lines.extend(low_disks(views, details));
     lines.extend(different_clusters(views));
-    lines.extend(missing_leader(views).into_iter().map(str::to_owned));
+    // A recovery begins by stopping nodes, which can destroy a withdrawn node's data.
+    if !details.iter().any(|details| has_withdrawn(&details.node)) {
+        lines.extend(missing_leader(views).into_iter().map(str::to_owned));
+    }
     let applied = |view: &NodeView| view.status.as_ref().map_or(0, |status| status.applied_index);
     let sizes = views.iter().zip(details).filter_map(|(view, details)| Some((applied(view), details.space.data?)));
     lines.extend(sizes.max_by_key(|(applied, _)| *applied).map(|(_, data)| space::describe(&data)));
@@ -135,6 +138,10 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
         lines.extend(upgrade::lines(format, &reports.collect::<Vec<_>>()));
     }
     lines.join("\n")
+}
+
+fn has_withdrawn(node: &NodeDetails) -> bool {
+    node.not_ready.as_deref() == Some(WITHDRAWN)
 }
 
 /// Converts Unix milliseconds, up to the last time that RFC 3339 can express.
@@ -151,7 +158,11 @@ fn warnings(view: &NodeView, node: &NodeDetails) -> Vec<String> {
         format!("certificate or CA {verb} at {}", humantime::format_rfc3339_seconds(end))
     });
     let looks_fine = view.status.as_ref().is_ok_and(|status| status.leader_id.is_some() && problem(status).is_none());
-    let not_ready = node.not_ready.as_ref().filter(|_| looks_fine).map(|reason| format!("not ready: {reason}"));
+    let not_ready = node
+        .not_ready
+        .as_ref()
+        .filter(|_| looks_fine || has_withdrawn(node))
+        .map(|reason| format!("not ready: {reason}"));
     expiry.into_iter().chain(not_ready).map(|warning| format!("{}: {warning}", view.endpoint)).collect()
 }
 

@@ -93,6 +93,8 @@ fn c36_node_whose_directory_is_deleted_refuses_clients_and_serves_a_backup() {
         wait_until("the node refuses even stale reads", || {
             node.run(&["get", "key", "--stale", "--timeout", "1s"]).2.contains("data directory was deleted")
         });
+        let status = node.run(&["status"]).1;
+        assert!(status.contains("serves only backups") && !status.contains("coracle recover"), "{status}");
         let mut probe = TcpStream::connect(&node.api).unwrap();
         probe.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         assert_eq!(BufReader::new(probe).lines().next().unwrap().unwrap(), "HTTP/1.1 200 OK");

@@ -169,7 +169,7 @@ impl LocalNode {
     fn replication_warnings(&self, name: impl Fn(NodeId) -> String) -> Vec<String> {
         let status = self.node.raft_status();
         let now = Instant::now();
-        let is_member = status.membership.node(status.id).is_some();
+        let is_member = status.membership.node(status.id).is_some() && self.node.withdrawal().is_none();
         let own = match status.leader {
             None if is_member && *self.leader_status.borrow() == LeaderStatus::Lost => {
                 Some("no leader: if other nodes have one, check the network to this node".to_owned())

@@ -124,7 +124,7 @@ impl LocalNode {
         let Notes { mut names, last_backup_ms, .. } = self.monitor.notes.borrow().clone();
         let named = |it: &pb::Member| Some(pb::MemberName { node_id: it.node_id, name: names.remove(&it.node_id)? });
         let not_ready = if self.node.withdrawal().is_some() {
-            Some("this node serves only backups, to protect its data; see its log before you restart it")
+            Some(super::node_state::WITHDRAWN)
         } else if self.node.is_running() {
             let incomplete = (!self.settings.completeness.is_complete()).then_some(INCOMPLETE);
             readiness::problem(&status, expiry, &self.monitor.leader_commits.lock()).or(incomplete)

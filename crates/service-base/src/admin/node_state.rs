@@ -5,6 +5,9 @@ use serde_json::{Value as Json, json};
 
 use crate::admin::rates::{Rate, Rates};
 
+/// The reason why a node that has withdrawn is not ready (C36).
+pub const WITHDRAWN: &str = "this node serves only backups, to protect its data; see its log before you stop it";
+
 /// Formats a node ID or cluster ID.
 pub fn id(id: u64) -> String {
     format!("{id:016x}")
