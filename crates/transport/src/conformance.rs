@@ -236,7 +236,7 @@ async fn run_check(name: &str, check: Pin<Box<dyn Future<Output = Verdict> + Sen
         Ok(Err(error)) => panic!("the transport fails {name}: {}", reason(error)),
         Err(_) => {
             task.abort();
-            panic!("the transport fails {name}: it did not end within {CHECK_TIMEOUT:?}")
+            panic!("deadline missed: the transport fails {name}: it did not end within {CHECK_TIMEOUT:?}")
         }
     }
 }

@@ -169,7 +169,7 @@ async fn each_bug_fails_its_check() {
         (Bug::AlwaysUnreachable, "frames::frames_arrive_in_order_in_both_directions"),
     ] {
         let verdict = verdict(bug, true).await;
-        assert!(verdict.starts_with(&format!("the transport fails {check}: ")), "{bug:?}: {verdict}");
+        assert!(verdict.contains(&format!("the transport fails {check}: ")), "{bug:?}: {verdict}");
     }
 }
 
