@@ -170,7 +170,9 @@ async fn c26_backup_with_a_huge_reply_from_format_15_is_readable() {
     require!(runs_long_tests());
     let node = embed("memory:", 15).await;
     remove_huge_ranking(&node).await;
-    assert_eq!(node.db().get("r").await, Ok(None), "the entry keeps its result");
+    let found = node.db().get("r").await;
+    assert!(!matches!(found, Err(Error::Unavailable(_))), "deadline missed: the entry is applied: {found:?}");
+    assert_eq!(found, Ok(None), "the entry keeps its result");
     let mut backup = Vec::new();
     let mut source = node.kv().backup().await.unwrap();
     while let Some(piece) = source.read(1 << 20).unwrap() {
