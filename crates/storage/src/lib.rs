@@ -58,6 +58,7 @@ mod lock_file;
 mod log;
 mod machine;
 mod machine_id;
+mod required_files;
 mod shape;
 mod snapshot;
 mod store;

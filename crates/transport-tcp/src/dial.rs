@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr};
 use async_trait::async_trait;
 use coracle_transport::{
     Address, Route,
-    links::{Io, connect_resolved, connect_within},
+    links::{Io, connect_resolved},
     session::SessionError,
 };
 use tokio::{net::lookup_host, time::timeout};
@@ -51,7 +51,8 @@ impl Tcp {
             }
             #[cfg(unix)]
             Route::Unix { path } => {
-                let stream = connect_within(options.connect_timeout, tokio::net::UnixStream::connect(path)).await?;
+                let connecting = tokio::net::UnixStream::connect(path);
+                let stream = coracle_transport::links::connect_within(options.connect_timeout, connecting).await?;
                 Ok(Box::new(stream))
             }
             _ => Err(unsupported_route()),

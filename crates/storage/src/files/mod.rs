@@ -8,7 +8,6 @@ pub mod identity;
 mod locks;
 mod positional;
 mod private;
-pub(crate) mod required;
 mod snapshot;
 mod volume;
 

@@ -4,6 +4,6 @@ pub mod simulator;
 
 pub use crate::{
     disk_policy::{DiskMeasurement, DiskPolicy, DiskRoom},
-    files::required::RequiredFiles,
     incoming::DisposableState,
+    required_files::RequiredFiles,
 };
