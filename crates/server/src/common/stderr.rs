@@ -20,7 +20,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The process's queue. Only `coracle serve` has one.
 static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
 
-/// What may happen to a line while the queue is full.
+/// A line's drop policy while the queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Priority {
     Ordinary,

@@ -86,7 +86,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     check::restored_once(&args, &node).await?;
     let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
     warn_of_peers(&args, &node);
-    // Whoever waits for the ready line can then read the startup's log.
+    // A parent process that waits for the ready line can then read the startup log.
     stderr::flush();
     report_ready(cluster, &node, api, &server)?;
     warn_of_durability(&args, &node.status());

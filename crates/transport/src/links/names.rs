@@ -37,7 +37,7 @@ pub struct HostNames {
 #[derive(Debug)]
 struct Lookup {
     started: Instant,
-    /// What earlier lookups have found.
+    /// The addresses from the last successful lookup.
     last_good: Option<Vec<SocketAddr>>,
     result: watch::Receiver<Option<io::Result<Vec<SocketAddr>>>>,
     task: AbortHandle,

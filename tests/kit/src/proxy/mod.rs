@@ -22,7 +22,7 @@ use crate::Address;
 pub struct Packet<'a> {
     /// Connection of the packet.
     pub connection: &'a Connection,
-    /// What has happened.
+    /// The kind of event.
     pub kind: Kind,
     /// Whether the packet goes from the client to the server.
     pub is_request: bool,
