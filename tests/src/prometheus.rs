@@ -50,7 +50,7 @@ impl Prometheus {
     }
 
     fn query(&self, path: &str) -> Result<Value, String> {
-        self.process.check().map_err(|error| error.to_string())?;
+        self.process.check().unwrap_or_else(|error| panic!("{error}"));
         let response = http::request(&self.address, "GET", path, "")?;
         serde_json::from_str(&response.body).map_err(|error| format!("{error}: {response:?}"))
     }

@@ -15,7 +15,7 @@ use std::{
 const FIRST: u16 = 12_000;
 const COUNT: u16 = 18_000;
 
-/// Returns a port of 127.0.0.1 that is free at this moment. Each call within this process returns another port.
+/// Returns a port of 127.0.0.1 that is free at this moment. Each call within this process returns a different port.
 ///
 /// # Panics
 /// Panics if no port is free.

@@ -29,7 +29,7 @@ pub struct Process {
 #[derive(Debug)]
 struct Children {
     server: Child,
-    /// Shell that kills the server when its standard input closes, which happens however this process ends.
+    /// Shell that kills the server when its standard input closes, which happens even if the parent is killed.
     guard: Option<Child>,
 }
 
@@ -101,16 +101,11 @@ impl Process {
         self.exit_status().map_or(Ok(()), |status| Err(self.error(&format!("a server exited ({status})"))))
     }
 
-    /// Calls `probe` until it returns a value. `condition` describes that in errors.
+    /// Calls `probe` until it returns a value. `awaited` names that value in errors.
     ///
     /// # Errors
     /// Returns an error with the end of the log if the process exits first, or the timeout passes.
-    pub fn wait_for<T>(
-        &self,
-        condition: &str,
-        timeout: Duration,
-        mut probe: impl FnMut() -> Option<T>,
-    ) -> io::Result<T> {
+    pub fn wait_for<T>(&self, awaited: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> io::Result<T> {
         let outcome = poll(timeout, || {
             // Reading the status first lets the probe see everything that the process did before it exited.
             let status = self.exit_status();
@@ -118,9 +113,9 @@ impl Process {
         });
         match outcome {
             Some(Ok(value)) => Ok(value),
-            Some(Err(status)) => Err(self.error(&format!("the process exited ({status}) before {condition}"))),
+            Some(Err(status)) => Err(self.error(&format!("the process exited ({status}) while waiting for {awaited}"))),
             // `cargo xtask test` reruns a test whose panic begins with these words.
-            None => Err(self.error(&format!("deadline missed: {condition}: after {timeout:?}"))),
+            None => Err(self.error(&format!("deadline missed: waited {timeout:?} for {awaited}"))),
         }
     }
 
@@ -133,14 +128,15 @@ impl Process {
     /// the process has stopped.
     ///
     /// # Errors
-    /// Returns an error if the signal cannot be sent, or the process does not stop.
+    /// Returns an error if the signal cannot be sent, or if `STOP` does not leave the process stopped.
     pub fn signal(&self, name: &str) -> io::Result<()> {
         if self.exit_status().is_some() {
-            return Ok(());
+            // A crash must not pass for a pause.
+            return if name == "STOP" { self.check() } else { Ok(()) };
         }
         signal(self.pid, name)?;
         if name == "STOP" {
-            self.wait_for("it has stopped", SIGNAL_TIMEOUT, || self.is_stopped().then_some(()))?;
+            self.wait_for("the process to stop", SIGNAL_TIMEOUT, || self.is_stopped().then_some(()))?;
         }
         Ok(())
     }
@@ -184,7 +180,7 @@ impl Drop for Process {
 }
 
 impl Children {
-    /// Ends the guard once the server has exited, because another process may then get the server's ID.
+    /// Kills the guard once the server has exited, because another process may then get the server's ID.
     fn dismiss_guard(&mut self) {
         if let Some(mut guard) = self.guard.take() {
             kill_and_wait(&mut guard);
@@ -289,9 +285,13 @@ mod tests {
     fn wait_ends_with_the_log_when_the_process_exits() {
         let dir = tempdir().unwrap();
         let process = start("echo why it ended >&2; exit 3", &dir);
-        let error = process.wait_for("it was ready", TIMEOUT, || None::<()>).unwrap_err().to_string();
-        assert!(error.contains("(exit status: 3) before it was ready") && error.ends_with("why it ended"), "{error}");
+        let error = process.wait_for("its first line", TIMEOUT, || None::<()>).unwrap_err().to_string();
+        assert!(
+            error.contains("(exit status: 3) while waiting for its first line") && error.ends_with("why it ended"),
+            "{error}"
+        );
         assert!(process.check().unwrap_err().to_string().ends_with("why it ended"));
+        assert!(process.signal("TERM").is_ok() && process.signal("STOP").is_err());
     }
 
     #[test]

@@ -28,8 +28,8 @@ pub struct Redis {
 impl Redis {
     /// Starts a server with its data and its log in `dir`, and waits until it replies.
     ///
-    /// `command` has the program, and may have a configuration file. `options` override the defaults, which are no TCP
-    /// port and no snapshots.
+    /// `command` names the binary and, optionally, a configuration file. `options` override the defaults, which are no
+    /// TCP port and no snapshots.
     ///
     /// # Errors
     /// Returns an error with the end of the log if the server does not start.
@@ -51,7 +51,7 @@ impl Redis {
         assert!(!self.is_running(), "the server already runs");
         let process = Process::start_guarded(&mut self.command, &self.dir.join("redis.log"))?;
         let ping = || self.ask(&["PING"]).ok().filter(|reply| reply.starts_with("+PONG"));
-        process.wait_for("the Redis server replies", TIMEOUT, ping)?;
+        process.wait_for("a reply from Redis", TIMEOUT, ping)?;
         self.process = Some(process);
         Ok(())
     }

@@ -207,7 +207,7 @@ impl Node {
         let number = self.number;
         let Running { process, is_ready, .. } =
             self.running.as_mut().with_context(|| format!("node {number} was not started"))?;
-        match process.wait_for(&format!("node {number} is ready"), READY_TIMEOUT, || id_if_ready(process)) {
+        match process.wait_for(&format!("node {number} to become ready"), READY_TIMEOUT, || id_if_ready(process)) {
             Ok(id) => {
                 *is_ready = true;
                 self.id = Some(id);

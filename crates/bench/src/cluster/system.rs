@@ -87,7 +87,7 @@ pub(crate) struct System {
     servers: Vec<Process>,
     /// Address of each node for clients.
     endpoints: Vec<String>,
-    /// Port on which each of the first nodes listens for its peers.
+    /// Port on which each node listens for its peers.
     peer_ports: Vec<u16>,
     /// Arguments of each node, for restarts.
     arguments: Vec<Vec<String>>,

@@ -2,11 +2,7 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{Shutdown, TcpListener, TcpStream},
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
-    },
+    net::{SocketAddr, TcpListener, TcpStream},
     thread,
     time::Duration,
 };
@@ -17,13 +13,13 @@ use coracle_level::{
     store::{IdempotencyKey, Kv, SessionId},
     wire::Txn,
 };
+use coracle_test_kit::proxy::Proxy;
 use coracle_wait::until_async;
 use tokio::time::timeout;
 
 use crate::common::{Node, put};
 
 /// Behaviour of a port for new connections.
-#[derive(Clone)]
 enum Behaviour {
     /// Answers the first request as a server of HTTP/1.1 does.
     OtherProtocol,
@@ -36,53 +32,48 @@ enum Behaviour {
 /// Port whose behaviour a test can change.
 struct Port {
     address: String,
-    behaviour: Arc<Mutex<Behaviour>>,
-    connections: Arc<AtomicUsize>,
+    proxy: Proxy,
 }
 
 impl Port {
     fn open(behaviour: Behaviour) -> Port {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (behaviour, connections) = (Arc::new(Mutex::new(behaviour)), Arc::new(AtomicUsize::new(0)));
-        let port = Port { address, behaviour: Arc::clone(&behaviour), connections: Arc::clone(&connections) };
-        thread::spawn(move || {
-            for client in listener.incoming() {
-                connections.fetch_add(1, Ordering::SeqCst);
-                let behaviour = behaviour.lock().unwrap().clone();
-                // An error only means that the client has closed the connection.
-                thread::spawn(move || serve(client?, behaviour));
-            }
-        });
+        let proxy = Proxy::listen(0).unwrap();
+        let port = Port { address: proxy.endpoint(), proxy };
+        port.set(behaviour);
         port
     }
 
     fn set(&self, behaviour: Behaviour) {
-        *self.behaviour.lock().unwrap() = behaviour;
+        self.proxy.open(match behaviour {
+            Behaviour::OtherProtocol => listen(answer_in_http_1),
+            Behaviour::Close => listen(read_request),
+            Behaviour::Forward(node) => node.parse::<SocketAddr>().unwrap().port(),
+        });
     }
 
     fn connections(&self) -> usize {
-        self.connections.load(Ordering::SeqCst)
+        self.proxy.accepted()
     }
 }
 
-fn serve(mut client: TcpStream, behaviour: Behaviour) -> io::Result<()> {
-    match behaviour {
-        Behaviour::OtherProtocol => {
-            read_request(&mut client)?;
-            client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")?;
-            // If the connection closed now, the client might not get the answer.
-            io::copy(&mut client, &mut io::sink())?;
-            Ok(())
+/// Starts a server, and returns its port.
+fn listen(serve: fn(&mut TcpStream) -> io::Result<()>) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    thread::spawn(move || {
+        for client in listener.incoming() {
+            // An error only means that the client has closed the connection.
+            thread::spawn(move || serve(&mut client?));
         }
-        Behaviour::Close => read_request(&mut client),
-        Behaviour::Forward(node) => {
-            let node = TcpStream::connect(node)?;
-            let (from, to) = (client.try_clone()?, node.try_clone()?);
-            thread::spawn(move || forward(from, to));
-            forward(node, client)
-        }
-    }
+    });
+    port
+}
+
+fn answer_in_http_1(client: &mut TcpStream) -> io::Result<()> {
+    read_request(client)?;
+    client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")?;
+    // If the connection closed now, the client might not get the answer.
+    io::copy(client, &mut io::sink()).map(drop)
 }
 
 /// Reads the frames of HTTP/2 up to the headers of the first request.
@@ -99,13 +90,6 @@ fn read_request(client: &mut TcpStream) -> io::Result<()> {
             return Ok(());
         }
     }
-}
-
-/// Forwards bytes until one side closes its connection, and then closes the other one.
-fn forward(mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
-    // An error also ends the connection.
-    let _ = io::copy(&mut from, &mut to);
-    to.shutdown(Shutdown::Both)
 }
 
 fn options() -> ClientOptions {

@@ -8,7 +8,7 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 
-use coracle_test_kit::{ports, process::Process as Server};
+use coracle_test_kit::{ports, process::Process};
 use coracle_test_scope::{has_redis, redis_server, require};
 use coracle_wait::wait_until;
 use redis::{Connection, FromRedisValue, Value};
@@ -52,10 +52,10 @@ impl Port {
     }
 }
 
-/// A process that is killed when this is dropped.
-struct Process(Child);
+/// An import that is killed when this is dropped.
+struct Importer(Child);
 
-impl Drop for Process {
+impl Drop for Importer {
     fn drop(&mut self) {
         // The process may have ended already.
         let _ = self.0.kill();
@@ -63,7 +63,7 @@ impl Drop for Process {
     }
 }
 
-fn start_redis() -> (Port, (Server, TempDir)) {
+fn start_redis() -> (Port, (Process, TempDir)) {
     // Another process can take the port before the server does, which then exits.
     for _ in 0..10 {
         let port = ports::free().to_string();
@@ -71,13 +71,14 @@ fn start_redis() -> (Port, (Server, TempDir)) {
         let mut command = Command::new(redis_server());
         command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--databases", "20"]);
         command.args(["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes", "--dir"]);
-        let server = Server::start_guarded(command.arg(directory.path()), &directory.path().join("log")).unwrap();
+        let server = Process::start_guarded(command.arg(directory.path()), &directory.path().join("log")).unwrap();
         let is_ready = || server.output().contains("Ready to accept connections").then_some(());
-        if server.wait_for("Redis is ready", coracle_wait::TIMEOUT, is_ready).is_ok() {
-            return (Port::connect(&format!("127.0.0.1:{port}")).unwrap(), (server, directory));
+        match server.wait_for("Redis to become ready", coracle_wait::TIMEOUT, is_ready) {
+            Ok(()) => return (Port::connect(&format!("127.0.0.1:{port}")).unwrap(), (server, directory)),
+            Err(error) => assert!(server.output().contains("Address already in use"), "{error}"),
         }
     }
-    panic!("the Redis server does not start");
+    panic!("other processes took the free port in all attempts");
 }
 
 fn start_node() -> (Port, Served) {
@@ -91,14 +92,14 @@ fn import(source: &str, target: &Port, options: &[&str]) -> (i32, String, String
 }
 
 /// Starts an import, and waits until it follows the source. Also returns the rest of its output.
-fn follow(source: &Port, target: &Port) -> (Process, Pid, Lines<BufReader<ChildStdout>>) {
+fn follow(source: &Port, target: &Port) -> (Importer, Pid, Lines<BufReader<ChildStdout>>) {
     follow_with(&source.address, &target.address, &[])
 }
 
-fn follow_with(source: &str, target: &str, options: &[&str]) -> (Process, Pid, Lines<BufReader<ChildStdout>>) {
+fn follow_with(source: &str, target: &str, options: &[&str]) -> (Importer, Pid, Lines<BufReader<ChildStdout>>) {
     let mut command = coracle(&["import", "redis", source, "--to", target, "--follow", "--json"]);
     command.args(options);
-    let mut importer = Process(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut importer = Importer(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let (pid, mut lines) = (Pid::from_child(&importer.0), BufReader::new(importer.0.stdout.take().unwrap()).lines());
     assert!(lines.any(|line| line.unwrap().contains("following")));
     (importer, pid, lines)

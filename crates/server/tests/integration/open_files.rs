@@ -2,13 +2,14 @@
 //! The test's own process needs a file for each client, so that there are only a few hundred.
 
 use std::{
-    fs::{self, OpenOptions},
-    io::{BufRead, BufReader, ErrorKind, Read, Write},
+    fs,
+    io::{ErrorKind, Read, Write},
     net::TcpStream,
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
     time::Duration,
 };
 
+use coracle_test_kit::process::Process;
 use coracle_wait::wait_until;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
@@ -25,8 +26,8 @@ fn limited(ulimit: &str, args: &[&str]) -> Command {
 }
 
 struct Node {
-    child: Child,
-    log: tempfile::NamedTempFile,
+    process: Process,
+    _log: tempfile::NamedTempFile,
     api: String,
     peers: String,
 }
@@ -34,15 +35,13 @@ struct Node {
 impl Node {
     fn start(ulimit: &str, args: &[&str]) -> Node {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let stderr = OpenOptions::new().append(true).open(log.path()).unwrap();
         let base = ["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--exit-with-stdin"];
-        let mut command = limited(ulimit, &[&base[..], args].concat());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr);
-        let mut child = command.spawn().unwrap();
-        let mut ready = String::new();
-        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
+        let process = Process::start(&mut limited(ulimit, &[&base[..], args].concat()), log.path()).unwrap();
+        let find_ready = || process.output().lines().find(|line| line.starts_with("ready ")).map(str::to_owned);
+        let ready =
+            process.wait_for("the node to become ready", TIMEOUT, find_ready).unwrap_or_else(|error| panic!("{error}"));
         let part = |name| ready.split_whitespace().find_map(|part| part.strip_prefix(name)).expect(&ready).to_owned();
-        Node { api: part("api="), peers: part("peers="), child, log }
+        Node { api: part("api="), peers: part("peers="), process, _log: log }
     }
 
     fn run(&self, args: &[&str]) -> Output {
@@ -57,15 +56,15 @@ impl Node {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.log.path()).unwrap()
+        self.process.output()
     }
 
     fn open_files(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().count()
+        fs::read_dir(format!("/proc/{}/fd", self.process.pid())).unwrap().count()
     }
 
     fn limits(&self) -> (String, String) {
-        let limits = fs::read_to_string(format!("/proc/{}/limits", self.child.id())).unwrap();
+        let limits = fs::read_to_string(format!("/proc/{}/limits", self.process.pid())).unwrap();
         let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
         let mut parts = line.split_whitespace().map(str::to_owned);
         (parts.next().unwrap(), parts.next().unwrap())
@@ -73,17 +72,9 @@ impl Node {
 
     /// Changes the soft limit while the node runs.
     fn limit(&self, files: u64) {
-        let pid = Pid::from_child(&self.child);
+        let pid = Pid::from_raw(self.process.pid().cast_signed()).unwrap();
         let maximum = getrlimit(Resource::Nofile).maximum;
         prlimit(Some(pid), Resource::Nofile, Rlimit { current: Some(files), maximum }).unwrap();
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The process may have ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

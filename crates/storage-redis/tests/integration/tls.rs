@@ -1,6 +1,6 @@
 //! Tests of `rediss`: both sides check the other's certificate.
 
-use std::{fs, net::TcpListener, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use crate::common::{DEADLINE, Server, options};
 
@@ -42,7 +42,7 @@ fn start(files: &Path, authority: &Authority) -> (Server, u16) {
     let authority = write("authority.pem", &authority.pem());
     let mut failure = String::new();
     for _ in 0..10 {
-        let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
+        let port = coracle_test_kit::ports::free();
         let text = port.to_string();
         let tls = ["--tls-port", &text, "--tls-cert-file", &certificate, "--tls-key-file", &key];
         let ask = ["--tls-ca-cert-file", &authority, "--tls-auth-clients", "yes", "--bind", "127.0.0.1"];

@@ -1,4 +1,6 @@
 //! A TCP proxy between two processes that splits, delays and cuts connections.
+//!
+//! The conformance suite is published, so it cannot use the test kit's proxy.
 
 use std::{
     future::pending,

@@ -43,14 +43,14 @@ fn wait_for_info(server: &mut Port, text: &str) {
     wait_until(text, || server.query::<String>("INFO").contains(text));
 }
 
-fn start_replica(master: &str) -> (Port, (Server, TempDir)) {
+fn start_replica(master: &str) -> (Port, (Process, TempDir)) {
     let (mut replica, server) = start_redis();
     replica.run(&[&format!("REPLICAOF {}", master.replace(':', " "))]);
     wait_for_info(&mut replica, "master_link_status:up");
     (replica, server)
 }
 
-fn switch_over(mut importer: Process) -> Option<i32> {
+fn switch_over(mut importer: Importer) -> Option<i32> {
     kill_process(Pid::from_child(&importer.0), Signal::INT).unwrap();
     importer.0.wait().unwrap().code()
 }
@@ -255,7 +255,7 @@ fn load_resumes_only_with_the_same_cluster_and_input() {
     let [file, state] = ["input", "state"].map(|name| folder.path().join(name).display().to_string());
     let lines: String = (0..1200).map(|key| format!("{{\"key\":\"{key}\",\"value\":\"{:x<1100}\"}}\n", "")).collect();
     let mut command = coracle(&["load", "--resume", &state, "--endpoints", &node.api]);
-    let mut first = Process(command.stdin(Stdio::piped()).spawn().unwrap());
+    let mut first = Importer(command.stdin(Stdio::piped()).spawn().unwrap());
     first.0.stdin.as_mut().unwrap().write_all(lines.as_bytes()).unwrap();
     wait_until("the first batch is recorded", || Path::new(&state).exists());
     drop(first);

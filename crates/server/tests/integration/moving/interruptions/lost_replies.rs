@@ -61,7 +61,7 @@ fn batch_that_arrives_after_its_retry_on_a_fallback_has_no_effect() {
     source.run(&["RPUSH marker a b c"]);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = format!("{},{}", listener.local_addr().unwrap(), port.address);
-    let mut importer = Process(coracle(&["import", "redis", &source.address, "--to", &addresses]).spawn().unwrap());
+    let mut importer = Importer(coracle(&["import", "redis", &source.address, "--to", &addresses]).spawn().unwrap());
     let (mut client, _) = listener.accept().unwrap();
     drop(listener);
     // Relays one request at a time, and withholds `EXEC`.
