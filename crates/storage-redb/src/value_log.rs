@@ -223,8 +223,8 @@ impl ValueLog {
         Ok(ValueStart { bytes: buffer, len: pointer.len as usize })
     }
 
-    /// Appends the rows' values, and returns their pointers and segment. Returns `None` if the disk is full, or the
-    /// process is out of file descriptors.
+    /// Appends the rows' values, and returns their pointers and segment. Returns `None` if the disk is full, or no
+    /// segment can be created.
     pub(crate) fn append(
         &self,
         rows: &[(&[u8], &[u8])],
@@ -236,7 +236,7 @@ impl ValueLog {
             Some(segment) => segment,
             None => match self.create(&mut tail) {
                 Ok(segment) => segment,
-                Err(StorageError::Io { source, .. }) if files::is_full(&source) || is_file_limit(&source) => {
+                Err(StorageError::Io { source, .. }) if cannot_create(&source) => {
                     return Ok(None);
                 }
                 Err(error) => return Err(io::Error::other(error.to_string())),
@@ -313,9 +313,11 @@ impl ValueLog {
     }
 }
 
-/// Returns whether too many files are open: ENFILE or EMFILE, whose numbers are the same on all Unix systems.
-fn is_file_limit(error: &io::Error) -> bool {
-    cfg!(unix) && matches!(error.raw_os_error(), Some(23 | 24))
+/// Returns whether the disk is full, the directory was deleted, or too many files are open.
+fn cannot_create(error: &io::Error) -> bool {
+    // ENFILE and EMFILE have the same numbers on all Unix systems.
+    let is_file_limit = cfg!(unix) && matches!(error.raw_os_error(), Some(23 | 24));
+    files::is_full(error) || error.kind() == io::ErrorKind::NotFound || is_file_limit
 }
 
 fn write(segment: &Segment, place: Range<u64>, rows: &[(&[u8], &[u8])]) -> io::Result<Vec<Pointer>> {

@@ -85,8 +85,6 @@ fn c36_node_whose_directory_is_deleted_refuses_clients_and_serves_a_backup() {
         let node = Served::start(&["--storage", &storage, "--etcd", "--log-entries-max", "4"]);
         let large = "large".repeat(20_000);
         node.ok(&["put", "key", &large]);
-        // This flushes the value. The engine cannot create a file for it after the deletion.
-        node.ok(&["snapshot"]);
 
         wait_until("no new file keeps the directory from being deleted", || fs::remove_dir_all(path("data")).is_ok());
 

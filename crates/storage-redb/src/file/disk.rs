@@ -1,7 +1,7 @@
 //! The directory operations that the engine needs. Tests simulate them.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -72,7 +72,10 @@ impl Disk for FileSystem {
 
     fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
         let directory = path.parent().unwrap_or(Path::new("."));
-        if !files::exists(directory)? {
+        // Above that directory is the node's own, which must not reappear once it has been deleted (C36).
+        if !files::exists(directory)?
+            && directory.parent().is_none_or(|node| node.as_os_str().is_empty() || node.exists())
+        {
             files::ensure_dir(directory)?;
         }
         let file = self.create(path)?;
@@ -105,13 +108,23 @@ impl Disk for FileSystem {
     }
 
     fn reserve_bytes(&self, path: &Path) -> Result<u64> {
-        Ok(files::default_reserve(files::disk_space(path)?.size_bytes))
+        Ok(volume(path)?.map_or(0, |volume| files::default_reserve(volume.size_bytes)))
     }
 
     fn available_bytes(&self, path: &Path) -> Result<u64> {
-        let volume = files::disk_space(path)?;
+        let Some(volume) = volume(path)? else { return Ok(0) };
         // Some file systems report no size at all.
         Ok(if volume.size_bytes == 0 { u64::MAX } else { volume.free_bytes })
+    }
+}
+
+/// Measures a file's volume, unless the file was deleted. The engine then has room for no new file,
+/// but keeps running on
+/// its open ones, which may hold the only copy of the data (C36).
+fn volume(path: &Path) -> Result<Option<files::DiskSpace>> {
+    match files::disk_space(path) {
+        Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        measured => measured.map(Some),
     }
 }
 
