@@ -387,6 +387,9 @@ pub enum Event {
     StateGivenUp,
     /// This replica has [withdrawn](crate::Raft::withdraw) from its cluster.
     Withdrew(Withdrawal),
+    /// This leader stepped down, because its followers receive its heartbeats but not its entries. It avoids leadership
+    /// for a while.
+    ReplicationStalled,
 }
 
 /// The reason a group stopped permanently. A group only ever stops because of its own disk or log, never because of a

@@ -47,7 +47,7 @@ pub enum SideMessage {
     Unknown,
 }
 
-/// A message about hibernation (C17) or leader priorities (C15).
+/// A message about hibernation (C17), leader priorities (C15) or stalled replication (C37).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// The last heartbeat before the leader hibernates.
@@ -68,6 +68,13 @@ pub enum Signal {
     Seek,
     /// A follower's periodic report to its leader.
     Standing(Standing),
+    /// Asks a follower that acknowledges nothing whether it is waiting for entries.
+    Stalled,
+    /// Response to `Stalled`: the sender has nothing to write.
+    AwaitingEntries {
+        /// The last index that the sender has acknowledged in this term.
+        acknowledged: Index,
+    },
 }
 
 /// A follower's claim to leadership.
@@ -162,6 +169,8 @@ impl SideMessage {
             SideMessage::DiskReport { free: FreeSpace::Margin(bytes), applied } => (8, &[bytes, applied.0]),
             SideMessage::ProcessHeartbeat { leaderships, notices } => (9, &[leaderships, notices]),
             SideMessage::GroupStopped(group) => (10, &[group.0]),
+            SideMessage::Signal(Signal::Stalled) => (11, &[]),
+            SideMessage::Signal(Signal::AwaitingEntries { acknowledged }) => (12, &[acknowledged.0]),
         };
         let reply = fields.iter().flat_map(|field| field.to_le_bytes()).collect();
         Body::ProposeResponse {
@@ -187,6 +196,8 @@ impl SideMessage {
             8 => SideMessage::DiskReport { free: FreeSpace::Margin(next()?), applied: index(next()?)? },
             9 => SideMessage::ProcessHeartbeat { leaderships: next()?, notices: next()? },
             10 => SideMessage::GroupStopped(GroupId(next()?)),
+            11 => SideMessage::Signal(Signal::Stalled),
+            12 => SideMessage::Signal(Signal::AwaitingEntries { acknowledged: index(next()?)? }),
             _ => return None,
         })
     }
@@ -194,7 +205,7 @@ impl SideMessage {
     fn to_fallback(self) -> Option<Body> {
         let without_outcomes = |nonce, sequence| Body::ProposeResponse { nonce, sequence, outcomes: Vec::new() };
         Some(match self {
-            SideMessage::Signal(signal) => signal.to_body(),
+            SideMessage::Signal(signal) => signal.to_fallback()?,
             SideMessage::ClockReading(ClockReading { term, time }) => without_outcomes(term.0, time.as_millis()),
             SideMessage::TimeRequest => Body::Propose { nonce: 0, sequence: 0, commands: Vec::new() },
             SideMessage::DiskReport { free, applied } => match free {
@@ -211,15 +222,19 @@ impl SideMessage {
 }
 
 impl Signal {
-    /// Returns the fallback encoding.
     pub(crate) fn to_body(self) -> Body {
+        SideMessage::Signal(self).to_body()
+    }
+
+    fn to_fallback(self) -> Option<Body> {
         let (kind, value, index) = match self {
             Signal::Sleep { round, commit } => (1, round, Some(commit)),
             Signal::Asleep { round, standing } => (2, standing.to_bits(), Some(Index(round))),
             Signal::Seek => (3, 0, None),
             Signal::Standing(standing) => (4, standing.to_bits(), None),
+            Signal::Stalled | Signal::AwaitingEntries { .. } => return None,
         };
-        Body::ReadIndexResponse { nonce: value << 8 | kind, sequence: 0, index }
+        Some(Body::ReadIndexResponse { nonce: value << 8 | kind, sequence: 0, index })
     }
 
     fn from_fallback(nonce: u64, index: Option<Index>) -> Option<Signal> {
@@ -265,7 +280,7 @@ mod tests {
         Body::ProposeResponse { nonce: kind, sequence: 0, outcomes }
     }
 
-    /// Returns one message of each kind.
+    /// Returns one message of each kind that version 0.1.3 has.
     fn each_kind(position: u64, amount: u64) -> [SideMessage; 10] {
         let standing = Standing { priority: 7, wait: Duration::from_millis(2) };
         [
@@ -367,7 +382,14 @@ mod tests {
 
     #[test]
     fn c26_message_without_a_fallback_is_not_sent_to_an_older_peer() {
-        assert_eq!(SideMessage::Unknown.to_body(), carrier(0, &[]));
-        assert_eq!(SideMessage::Unknown.to_body_for(false), None);
+        for (message, body) in [
+            (SideMessage::Unknown, carrier(0, &[])),
+            (SideMessage::Signal(Signal::Stalled), carrier(11, &[])),
+            (SideMessage::Signal(Signal::AwaitingEntries { acknowledged: Index(9) }), carrier(12, &[9])),
+        ] {
+            assert_eq!(SideMessage::from_body(&body), Some(message));
+            assert_eq!(message.to_body(), body);
+            assert_eq!(message.to_body_for(false), None);
+        }
     }
 }

@@ -24,6 +24,7 @@ use super::{
     repair::{PendingRead, Repair},
     replication::{Inflight, MemberStatus, Peer, PeerState},
     snapshot::Installing,
+    stall::Stall,
     transfer::Transfer,
 };
 use crate::{Config, Entry, EntryBatch, Index, Term, Time, log::Log};
@@ -101,6 +102,8 @@ impl Raft {
             following,
             vote_hold,
             weakened_until,
+            // Only determines the time of a timer.
+            stalled_terms: _,
             preference,
             hibernation,
             is_rejoining,
@@ -282,6 +285,7 @@ impl Peer {
             log_request,
             is_asleep,
             candidacy,
+            stall,
         } = self;
         let state = match state {
             PeerState::Probe { sent_at } => (0, sent_at.map(|at| clock.age(at)), None),
@@ -298,8 +302,11 @@ impl Peer {
         // The next heartbeat may lower `commit_sent` to the match index.
         let waits_to_read = (read_index > commit_sent.min(match_index)).then_some(*read_index);
         let sent = (*next_index, inflight, *inflight_bytes, (*commit_sent, waits_to_read), request);
+        let stall = stall.map(|Stall { match_index, since, bytes: _, confirmed_at }| {
+            (match_index, clock.age(since), confirmed_at.map(|at| clock.age(at)))
+        });
         let responses = (*match_index, clock.age(*last_contact), has_echoed, clock.is_armed(*vote_held_until));
-        ((*id, *incarnation), state, sent, responses, member_status, (*is_asleep, candidacy.canonical(clock)))
+        ((*id, *incarnation), state, sent, responses, member_status, (*is_asleep, candidacy.canonical(clock), stall))
     }
 }
 

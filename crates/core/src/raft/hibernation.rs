@@ -351,6 +351,8 @@ impl Raft {
                 self.on_asleep(from, round);
             }
             Signal::Standing(standing) => self.on_standing(from, standing),
+            Signal::Stalled => self.on_stalled(from),
+            Signal::AwaitingEntries { acknowledged } => self.on_awaiting_entries(from, acknowledged),
         }
     }
 

@@ -213,6 +213,7 @@ impl Raft {
         self.check_stalled_peers();
         self.drop_removed_peers();
         self.expire_reports();
+        self.check_replication();
         if self.may_leader_sleep() { self.doze() } else { self.send_round(&[]) }
     }
 

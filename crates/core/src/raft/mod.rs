@@ -11,6 +11,7 @@
 //! | `leader.rs` | Start and end of leadership; heartbeats; quorum check |
 //! | `proposals.rs` | Proposals: append, commit, and outcome |
 //! | `replication.rs` | Requests to each peer and their responses |
+//! | `stall.rs` | A leader whose entries do not arrive |
 //! | `follower.rs` | Requests from a leader |
 //! | `persist.rs` | Log writes, and messages that wait for them |
 //! | `apply.rs` | Entries for the state machine; compaction |
@@ -57,6 +58,7 @@ mod repair;
 mod replication;
 mod rules;
 mod snapshot;
+mod stall;
 mod status;
 mod timeouts;
 mod transfer;
@@ -81,6 +83,7 @@ use self::{
     reads::FollowerReads,
     repair::Repair,
     snapshot::Installing,
+    stall::StalledTerms,
 };
 use crate::{
     Body, Bug, Config, ConfigError, Event, Fatal, Index, Input, Membership, Message, NodeId, Outcome, Output,
@@ -119,6 +122,7 @@ pub struct Raft {
     vote_hold: VoteHold,
     /// Time until which this node prefers other leaders.
     weakened_until: Time,
+    stalled_terms: StalledTerms,
     preference: Preference,
     hibernation: Hibernation,
     /// Whether this replica abstains from elections because it replaces a deleted one (C32).
@@ -189,6 +193,7 @@ impl Raft {
             quorum,
             vote_hold: VoteHold::after_start(held_until),
             weakened_until: Time::ZERO,
+            stalled_terms: StalledTerms::default(),
             preference: Preference::default(),
             hibernation: Hibernation::default(),
             is_rejoining: hard_state.is_rejoining(),

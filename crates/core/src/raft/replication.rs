@@ -3,7 +3,7 @@
 use alloc::collections::VecDeque;
 use core::time::Duration;
 
-use super::{Raft, RoleState, priority::Candidacy, rules};
+use super::{Raft, RoleState, priority::Candidacy, rules, stall::Stall};
 use crate::{
     AppendResult, Body, Bug, EntryBatch, EntryBatches, Incarnation, Index, LogRead, NodeId, Output, Term, Time,
 };
@@ -46,6 +46,7 @@ pub(super) struct Peer {
     /// Whether the peer has confirmed that it hibernates, and its process has been up since (C17).
     pub(super) is_asleep: bool,
     pub(super) candidacy: Candidacy,
+    pub(super) stall: Option<Stall>,
 }
 
 /// Whether a peer is in the membership in force.
@@ -103,6 +104,7 @@ impl Peer {
             log_request: None,
             is_asleep: false,
             candidacy: Candidacy::default(),
+            stall: None,
         }
     }
 

@@ -16,5 +16,6 @@ mod replication;
 mod safety;
 mod slowness;
 mod snapshots;
+mod stall;
 mod transfer;
 mod withdrawal;
