@@ -31,6 +31,29 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot serve requests"
           description: "`coracle status` and /health/ready show the reason."
+      - alert: CoracleStalled
+        expr: coracle_problems{kind=~"commit-stalled|apply-stalled|storage-stalled|reads-failing|withdrawn"} > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is running but cannot serve requests ({{ $labels.kind }})"
+          description: "`coracle status` shows the cause and the next step. Do not stop a withdrawn node before you have backed it up."
+      - alert: CoracleNetworkFault
+        expr: coracle_problems{kind=~"replication-stalled|writes-failing|other-cluster"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a problem with its peer connections ({{ $labels.kind }})"
+          description: "`coracle status` shows the cause and the next step."
+      - alert: CoracleRedundancyLost
+        expr: >-
+          (coracle_failures_tolerated == 0 and coracle_ready == 1)
+          and on (instance) coracle_members{role="voter"} >= 3
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports that the cluster cannot survive another failure"
+          description: "`coracle status` names the voters that are down, impaired or behind."
       - alert: CoracleCertificateExpiresSoon
         expr: coracle_certificate_expiry_timestamp_seconds - time() < 21 * 86400
         labels: { severity: warning }

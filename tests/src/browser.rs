@@ -1,15 +1,11 @@
 //! Controls a headless Chromium, with the WebDriver protocol of `chromedriver`.
 
-use std::{
-    fs,
-    path::Path,
-    process::{Child, Stdio},
-};
+use std::{fs, path::Path};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{http, ports, power::check_root, tools, wait::eventually};
+use crate::{http, ports, power::check_root, process::Process, tools, wait::eventually};
 
 const CHROMIUM: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 /// Options without which the browser would contact other servers, open windows, or need a graphics card.
@@ -33,7 +29,7 @@ const MEMORY_MIN: u64 = 512;
 /// Browser with one window.
 #[derive(Debug)]
 pub struct Browser {
-    driver: Child,
+    driver: Process,
     address: String,
     /// Path of the session.
     session: String,
@@ -54,8 +50,8 @@ impl Browser {
         let has_memory = free_memory() >= MEMORY_MIN;
         let profile = if has_memory { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() }.unwrap();
         let port = ports::free();
-        driver.arg(format!("--port={port}")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let driver = driver.spawn().map_err(|error| format!("could not run chromedriver: {error}"))?;
+        let driver = Process::start_guarded(driver.arg(format!("--port={port}")), &profile.path().join("driver.log"));
+        let driver = driver.map_err(|error| error.to_string())?;
         let address = format!("127.0.0.1:{port}");
         let mut browser = Browser { driver, address, session: String::new(), profile };
         eventually("chromedriver is ready", || browser.send("GET", "/status", ""));
@@ -172,8 +168,7 @@ impl Drop for Browser {
     fn drop(&mut self) {
         // This ends the browser. The driver may have ended already.
         let _ = self.send("DELETE", "", "");
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
+        self.driver.kill_and_wait();
     }
 }
 

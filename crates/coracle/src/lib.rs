@@ -76,6 +76,7 @@
 mod builder;
 mod compare;
 mod compat;
+mod diagnosis;
 mod error;
 mod groups;
 mod incomplete_restore;
@@ -146,6 +147,7 @@ pub use coracle_node::{
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
 pub use coracle_node::{DeleteError, GroupState};
+pub use coracle_node::{Diagnosis, Problem, ProblemKind, Severity};
 pub use coracle_node::{External, ExternalError, ExternalState, StateFailure};
 pub use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements};
 pub use coracle_replica::{CompactionPolicy, Consistency, LogUse, Reply, RequestError};
@@ -161,7 +163,7 @@ pub use coracle_transport_memory::MemoryNetwork;
 pub mod internal {
     pub mod probes;
 
-    pub use crate::recovery::internal::*;
+    pub use crate::{diagnosis::certificate_problem, recovery::internal::*};
 }
 
 #[cfg(all(doctest, feature = "memory"))]

@@ -85,6 +85,11 @@ pub trait Cluster: Send + Sync {
         false
     }
 
+    /// Returns the reason if entries are not being committed, written or applied. Reads may work nevertheless.
+    fn stall(&self) -> Option<String> {
+        None
+    }
+
     /// Returns all members' active alarms, even without a leader. The default reports none.
     async fn alarms(&self) -> Vec<pb::AlarmMember> {
         Vec::new()

@@ -88,6 +88,9 @@ async fn read(server: &Server, at: ReadAt) -> Result<(), String> {
     if at == ReadAt::Stale && server.root.cluster.has_withdrawn() {
         return Ok(());
     }
+    if let Some(stall) = server.root.cluster.stall().filter(|_| at != ReadAt::Stale) {
+        return Err(stall);
+    }
     let read = async {
         // Enabling history takes a leader, which a liveness check must not wait for.
         if at != ReadAt::Stale {

@@ -101,6 +101,7 @@ pub use io::disk_reserve::DiskReserve;
 pub use io::external::ExternalDriver;
 pub use io::external::{External, ExternalError, ExternalState};
 pub use io::identity::IdGenerator;
+pub use observe::diagnosis::{Diagnosis, Problem, ProblemKind, Severity};
 pub use observe::event::{NodeEvent, StateFailure};
 pub use observe::measurements::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements};
 pub use observe::observation::{MessageSummary, Observation};
@@ -114,4 +115,6 @@ pub use runtime::NodeRuntime;
 #[doc(hidden)]
 pub mod internal {
     pub mod probes;
+
+    pub use crate::bootstrap::side_log::contradicted_by;
 }

@@ -27,6 +27,9 @@ pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
 /// Marks the IDs of queries that a node answers even after it has withdrawn. The replica's own IDs use bit 59.
 pub(crate) const RESCUE: u64 = 1 << 58;
 
+/// Marks the IDs of a diagnosis's reads, which the request metrics leave out.
+pub(crate) const CHECK: u64 = 1 << 57;
+
 /// Returns whether a query is a read barrier, which the state machine does not receive.
 pub(crate) fn is_barrier(request: RequestId) -> bool {
     request.0 & BARRIER != 0

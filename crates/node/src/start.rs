@@ -9,6 +9,7 @@ use coracle_core::{ClusterFormat, ConfigError, GroupId, Index};
 use coracle_replica::{Founder, Replica, Start, recover_node};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle, time::timeout};
 use tracing::Instrument;
 
@@ -251,6 +252,9 @@ impl Starting {
         if storage.log_blocks() {
             replica.start_scrub();
         }
+        if let Some(reason) = state.withdrawal.get() {
+            replica.withdraw(clock.now(), *reason);
+        }
         state.set_external(storage.external.clone());
         Ok((replica, storage))
     }
@@ -293,6 +297,8 @@ impl Starting {
             command_timeout: start.command_timeout,
             command_check: start.command_check,
             state_time,
+            checks: Mutex::default(),
+            may_hibernate: start.hibernate_after.is_some(),
             runtime: Handle::current(),
         };
         let node = Node { shared: Arc::new(shared) };

@@ -43,7 +43,9 @@ const FRAMES_PER_SECOND: &str = "
     requestAnimationFrame(count);";
 /// Assesses a cluster with one node for each item in `changes`.
 const ASSESS: &str = "
-    const voter = { isUp: true, role: 'follower', member: { role: 'voter', state: 'replicating' } };
+    const voters = changes.filter(({ member }) => member?.role !== 'learner').length;
+    const counts = { voters, healthy_voters: voters, failures_tolerated: Math.floor((voters - 1) / 2) };
+    const voter = { isUp: true, role: 'follower', member: { role: 'voter', state: 'replicating' }, ...counts };
     const nodes = changes.map((change, at) => ({ ...voter, id: `${at}`, label: `n${at}`, ...change }));
     const cluster = { isConnected: true, now: 1e9, leader: { id: '0', term: 1 }, nodes };
     import(new URL('health.js', location)).then(({ assess }) => arguments[0](assess(cluster)));";
@@ -217,16 +219,22 @@ fn lose_quorum(browser: &Browser) {
 fn check_verdicts(browser: &Browser) {
     let down = json!({ "isUp": false, "member": { "role": "voter", "state": "silent" } });
     let learner = json!({ "member": { "role": "learner", "state": "replicating" } });
-    let cut_off = json!({ "member": { "role": "voter", "state": "silent" } });
+    let counting = |healthy, spare| json!({ "healthy_voters": healthy, "failures_tolerated": spare });
+    let reporting = |severity, member: Option<&str>| {
+        let problem =
+            json!({ "kind": "new", "severity": severity, "member": member, "cause": "cause", "next_step": "" });
+        json!({ "healthy_voters": 2, "failures_tolerated": 0, "problems": [problem] })
+    };
     for (nodes, title, text) in [
         (json!([{}]), "No redundancy", "Start 2 more nodes"),
         (json!([{}, {}, learner]), "No redundancy", "Start 1 more node"),
         (json!([{}, {}, {}, {}, {}]), "Healthy", "survive 2 node failures"),
-        (json!([{}, {}, {}, {}, down]), "Degraded", "survive 1 more failure"),
-        (json!([{}, {}, {}, down]), "Degraded", "cannot survive"),
+        (json!([counting(4, 1), {}, {}, {}, down]), "Degraded", "survive 1 more failure"),
+        (json!([counting(3, 0), {}, {}, down]), "Degraded", "cannot survive"),
         (json!([{}, {}, down, down, learner]), "No quorum", "at least 1"),
-        (json!([{}, {}, cut_off]), "Degraded", "n2 is cut off"),
-        (json!([{}, {}, { "not_ready": "far behind" }]), "Degraded", "n2: far behind"),
+        (json!([{}, reporting("warning", Some("2")), {}]), "Degraded", "cannot survive"),
+        (json!([counting(2, 0), {}, reporting("critical", None)]), "Degraded", "n2: cause"),
+        (json!([reporting("critical", None), {}, {}]), "Unavailable", "n0: cause"),
         (json!([{ "data_bytes": 99, "quota_bytes": 100 }, {}, {}]), "Needs attention", "coracle quota set"),
         (json!([{}, { "disk_free": 1, "disk_size": 100 }, {}]), "Needs attention", "n1 is low on disk"),
         (json!([{}, {}, { "certificate_expiry_ms": 1.2e9 }]), "Needs attention", "n2 expires in 2 days"),

@@ -189,7 +189,9 @@ fn expiring_certificate_fires_alerts_and_fails_readiness_until_it_is_renewed() {
     renew(10 * 86_400);
     prometheus.wait_for("CoracleCertificateExpiresSoon", &targets[0]);
     prometheus.wait_for_none(&["CoracleCertificateExpiring", "CoracleNodeNotReady"]);
-    wait_until("the status warns", || cluster.cli(&["status"]).stdout.contains("certificate or CA expires at"));
+    wait_until("the status warns", || {
+        cluster.cli(&["status"]).stdout.contains("certificate or CA expires within 10 days")
+    });
 
     renew(2);
     wait_for_readiness(node, 503, "has expired");

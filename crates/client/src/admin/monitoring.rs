@@ -41,6 +41,16 @@ impl Client {
         self.read_once(node.diagnose(pb::DiagnoseRequest {})).await
     }
 
+    /// Fetches the problems of the node at `endpoint`, and the number of further failures that its cluster survives,
+    /// without retrying.
+    ///
+    /// # Errors
+    /// As for [`measure`](Client::measure).
+    pub async fn problems(&self, endpoint: &str) -> Result<pb::ProblemList> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.problems();
+        self.read_once(node.list_problems(pb::ListProblemsRequest {})).await
+    }
+
     /// Asks the node at `endpoint` whether the upgrade to its version is final, without retrying.
     ///
     /// # Errors

@@ -6,8 +6,9 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use coracle_core::{Index, Membership, Recovered, Term};
+use coracle_core::{Index, Membership, Recovered, Term, Withdrawal};
 use coracle_level::machine::LevelMachine;
+use coracle_node::internal::contradicted_by;
 use coracle_replica::Start;
 use coracle_storage::{Identity, LogStore, SnapshotSource, StateMachine};
 
@@ -59,6 +60,15 @@ impl StoppedNode {
     #[doc(hidden)]
     pub fn has_other_groups(&self) -> bool {
         self.identity.groups().any(|(group, _)| group != GROUP)
+    }
+
+    /// Returns why the node has withdrawn from its cluster, if that outlasts a restart. It then serves only backups.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be read.
+    pub fn withdrawal(&self) -> Result<Option<Withdrawal>, RecoveryError> {
+        let Some(cluster) = self.identity.clusters.get(&GROUP) else { return Ok(None) };
+        Ok(contradicted_by(&*self.log, GROUP, *cluster)?.map(|leader| Withdrawal::Contradicted { leader }))
     }
 
     /// Returns the log's metadata, without its entries.

@@ -25,6 +25,8 @@ use crate::{
 
 /// Maximum interval between rounds of join requests.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the warnings of an accepted node that has not heard from the leader.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay after the first round, usually long enough for the leader to commit the change.
 const FIRST_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -251,7 +253,12 @@ impl Background {
 
     async fn repeat_request(mut self, mode: BootstrapMode, role: JoinRole) {
         let mut reported = None;
+        let mut warn_at = Instant::now() + PROGRESS_INTERVAL;
         while self.wait(REQUEST_INTERVAL).await {
+            if self.status.borrow().leader.is_none() && Instant::now() >= warn_at {
+                warn_at = Instant::now() + WARNING_INTERVAL;
+                tracing::warn!("{}", self.state.joining());
+            }
             let membership = self.status.borrow().membership.clone();
             let known = membership.nodes.iter().flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok());
             let mut addresses = mode.addresses();

@@ -40,7 +40,7 @@ pub(crate) mod tombstone;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord};
+use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord, Withdrawal};
 use coracle_replica::{Envelope, FoundingRefusal, Inquiry, Wire, list_differs};
 use coracle_storage::{MachineId, StorageError};
 use coracle_transport::{Address, Transport};
@@ -90,6 +90,9 @@ pub(crate) async fn bootstrap(
         }
         join_cluster::check_own_cluster(options, own, &process.transport, &restored).await?;
         warn_of_ignored_options(options, state, &restored);
+        if let Some(leader) = restored.contradicted_by {
+            state.withdrawal.get_or_init(|| Withdrawal::Contradicted { leader });
+        }
         state.set_membership(restored.membership);
         state.set_peers(records(&restored.latest));
         state.bootstrap.complete(restored.cluster, restored.first);

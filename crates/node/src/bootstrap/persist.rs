@@ -28,6 +28,8 @@ pub(super) struct Restored {
     /// Latest membership in the log.
     pub(super) latest: Membership,
     pub(super) membership: MembershipState,
+    /// The leader that has contradicted this replica (C36).
+    pub(super) contradicted_by: Option<NodeId>,
 }
 
 impl Restored {
@@ -68,7 +70,8 @@ pub(super) fn restore(
     let first = complete_side_log(&*log, own.group, &recovered, &side, owner.map(|_| machine.clone()))?;
     let membership = membership_state(own.id, own.incarnation, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
-    Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership }))
+    let contradicted_by = side.contradicted_by(cluster);
+    Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership, contradicted_by }))
 }
 
 /// Persists a new cluster's first entry, overwriting any entry in the side log. A crash between the two log writes can
@@ -81,7 +84,7 @@ pub(super) fn persist_first_entry(
     machine: MachineId,
 ) -> Result<(), StorageError> {
     let log = format_log(&resources.store, &resources.identity);
-    let side = SideLog { first: Some(first.clone()), machine: Some(machine), deletion: None };
+    let side = SideLog { first: Some(first.clone()), machine: Some(machine), ..SideLog::default() };
     let entry = Entry { kind: EntryKind::Membership, data: first.clone() };
     log.write(&[side.batch(group), replacing_batch(group, vec![entry])])?;
     persist_cluster(resources, group, cluster)
@@ -96,7 +99,7 @@ pub(super) fn persist_join(
 ) -> Result<(), StorageError> {
     let Recovered { base, hard_state, .. } = Recovered::joining(cluster);
     let batch = LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) };
-    let side = SideLog { first: None, machine: Some(machine), deletion: None };
+    let side = SideLog { machine: Some(machine), ..SideLog::default() };
     resources.store.log().write(&[side.batch(group), batch])?;
     persist_cluster(resources, group, cluster)
 }
@@ -112,7 +115,7 @@ pub(super) fn persist_rejoin(
     // The replica counts as deleted until its log is written, so write the log last.
     persist_cluster(resources, group, cluster)?;
     let log = resources.store.log();
-    log.write(&[SideLog { first: None, machine: Some(machine), deletion: Some(deletion) }.batch(group)])?;
+    log.write(&[SideLog { machine: Some(machine), deletion: Some(deletion), ..SideLog::default() }.batch(group)])?;
     let Recovered { base, hard_state, .. } = deletion.tombstone.rejoin(cluster);
     log.write(&[LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) }])
 }
@@ -153,7 +156,7 @@ fn complete_side_log(
     stored: &SideLog,
     machine: Option<MachineId>,
 ) -> Result<Option<Bytes>, StorageError> {
-    let mut side = SideLog { first: stored.first.clone(), machine, deletion: stored.deletion };
+    let mut side = SideLog { first: stored.first.clone(), machine, ..*stored };
     if side.first.is_none() && recovered.base.index == Index::ZERO && recovered.last_index > Index::ZERO {
         let first = read_entry(log, group, Index(1))?;
         side.first = first.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data);

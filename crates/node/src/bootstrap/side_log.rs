@@ -1,12 +1,13 @@
 //! A group's side log, which is never compacted. It holds a copy of the cluster's first entry, the state machine that
-//! owns the data (C28), and a deleted replica's tombstone (C32).
+//! owns the data (C28), a leader's contradiction (C36), and a deleted replica's tombstone (C32).
 //!
 //! Any entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Term};
+use coracle_core::{ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, NodeId, Term};
 use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
+use serde::{Deserialize, Serialize};
 
 use crate::{bootstrap::tombstone::Deletion, options::SIDE_LOGS};
 
@@ -34,11 +35,35 @@ pub fn has_tombstone(log: &dyn LogStore, group: GroupId) -> Result<bool, Storage
     Ok(SideLog::read(log, group)?.deletion.is_some())
 }
 
+/// The leader that has contradicted a replica's committed entries. It does not apply once the data has been recovered
+/// as another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Contradiction {
+    pub(crate) cluster: ClusterId,
+    pub(crate) leader: NodeId,
+}
+
+impl Wire for Contradiction {}
+
+/// Returns the leader that has contradicted the group's replica in this cluster, if one has.
+///
+/// # Errors
+/// Fails if the log cannot be read.
+pub fn contradicted_by(log: &dyn LogStore, group: GroupId, cluster: ClusterId) -> Result<Option<NodeId>, StorageError> {
+    Ok(SideLog::read(log, group)?.contradicted_by(cluster))
+}
+
+/// Adds a contradiction to a group's side log.
+pub(crate) fn record(log: &dyn LogStore, group: GroupId, contradiction: Contradiction) -> Result<(), StorageError> {
+    log.write(&[SideLog { contradiction: Some(contradiction), ..SideLog::read(log, group)? }.batch(group)])
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SideLog {
     /// The cluster's first entry, which peers may request after the group's log has been compacted.
     pub(super) first: Option<Bytes>,
     pub(super) machine: Option<MachineId>,
+    pub(super) contradiction: Option<Contradiction>,
     pub(super) deletion: Option<Deletion>,
 }
 
@@ -50,7 +75,10 @@ impl SideLog {
         for index in 1..=log.recover(side, 0)?.last_index.0.min(3) {
             match read_entry(log, side, Index(index))? {
                 Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),
-                Some(Entry { kind: EntryKind::Noop, data }) => found.deletion = Deletion::decode(&data).ok(),
+                Some(Entry { kind: EntryKind::Noop, data }) => match Deletion::decode(&data) {
+                    Ok(deletion) => found.deletion = Some(deletion),
+                    Err(_) => found.contradiction = Contradiction::decode(&data).ok(),
+                },
                 Some(Entry { data, .. }) => found.machine = MachineId::decode(&data).ok(),
                 None => {}
             }
@@ -58,12 +86,20 @@ impl SideLog {
         Ok(found)
     }
 
+    pub(super) fn contradicted_by(&self, cluster: ClusterId) -> Option<NodeId> {
+        self.contradiction.filter(|it| it.cluster == cluster).map(|it| it.leader)
+    }
+
     /// Returns a write that replaces the group's side log.
     pub(super) fn batch(&self, group: GroupId) -> LogBatch {
-        let first = self.first.clone().map(|data| Entry { kind: EntryKind::Membership, data });
+        // Older versions read three entries, and take the last no-op for the tombstone.
+        let has_room = self.contradiction.is_none() || self.deletion.is_none();
+        let first = self.first.clone().filter(|_| has_room).map(|data| Entry { kind: EntryKind::Membership, data });
         let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
-        let deletion = self.deletion.map(|deletion| Entry { kind: EntryKind::Noop, data: deletion.encode() });
-        replacing_batch(GroupId(group.0 | SIDE_LOGS), first.into_iter().chain(machine).chain(deletion).collect())
+        let no_op = |data| Entry { kind: EntryKind::Noop, data };
+        let no_ops = [self.contradiction.map(|it| it.encode()), self.deletion.map(|it| it.encode())];
+        let entries = first.into_iter().chain(machine).chain(no_ops.into_iter().flatten().map(no_op));
+        replacing_batch(GroupId(group.0 | SIDE_LOGS), entries.collect())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Wire format for asking another member for its applied index, or for its clock.
+//! Wire format for asking another member for its applied index, its report, or its clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,22 +7,22 @@ use coracle_core::{ClusterId, GroupId, Index, NodeId};
 
 use super::request_header::Tag;
 
-/// Requests a member's applied index. Older versions send an empty answer.
+/// Requests a member's applied index or its report, depending on the tag. Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AppliedQuestion {
+pub(crate) struct MemberQuestion {
     pub(crate) group: GroupId,
     pub(crate) cluster: ClusterId,
     pub(crate) member: NodeId,
 }
 
-impl AppliedQuestion {
-    pub(crate) fn encode(self) -> Bytes {
-        Tag::Applied.encode(&[self.group.0, self.cluster.0, self.member.0], &[])
+impl MemberQuestion {
+    pub(crate) fn encode(self, tag: Tag) -> Bytes {
+        tag.encode(&[self.group.0, self.cluster.0, self.member.0], &[])
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<AppliedQuestion> {
-        let ([group, cluster, member], []) = Tag::Applied.decode::<3>(bytes)? else { return None };
-        Some(AppliedQuestion { group: GroupId(group), cluster: ClusterId(cluster), member: NodeId(member) })
+    pub(crate) fn decode(tag: Tag, bytes: &[u8]) -> Option<MemberQuestion> {
+        let ([group, cluster, member], []) = tag.decode::<3>(bytes)? else { return None };
+        Some(MemberQuestion { group: GroupId(group), cluster: ClusterId(cluster), member: NodeId(member) })
     }
 }
 
@@ -54,16 +54,16 @@ mod tests {
 
     #[test]
     fn a_question_for_the_applied_index_is_no_question_of_a_bootstrap() {
-        let question = AppliedQuestion { group: GroupId(1), cluster: ClusterId(2), member: NodeId(3) };
-        let bytes = question.encode();
-        assert_eq!(AppliedQuestion::decode(&bytes), Some(question));
+        let question = MemberQuestion { group: GroupId(1), cluster: ClusterId(2), member: NodeId(3) };
+        let bytes = question.encode(Tag::Applied);
+        assert_eq!(MemberQuestion::decode(Tag::Applied, &bytes), Some(question));
         assert!(Inquiry::decode(&bytes).is_err());
         for len in 0..bytes.len() {
-            assert_eq!(AppliedQuestion::decode(&bytes[..len]), None);
+            assert_eq!(MemberQuestion::decode(Tag::Applied, &bytes[..len]), None);
         }
         let mut other = bytes.to_vec();
         other[0] = 2;
-        assert_eq!(AppliedQuestion::decode(&other), None);
+        assert_eq!(MemberQuestion::decode(Tag::Applied, &other), None);
     }
 
     #[test]

@@ -199,7 +199,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::applied::AppliedQuestion,
+        cluster::applied::MemberQuestion,
         tests::{node_state, record},
     };
 
@@ -216,7 +216,7 @@ mod tests {
         for metadata in [&b""[..], b"rack 7"] {
             let bytes = announcement(metadata).encode();
             assert_eq!(Announcement::decode(bytes.clone()), Some(announcement(metadata)));
-            assert!(Inquiry::decode(&bytes).is_err() && AppliedQuestion::decode(&bytes).is_none());
+            assert!(Inquiry::decode(&bytes).is_err() && MemberQuestion::decode(Tag::Applied, &bytes).is_none());
         }
         let bytes = announcement(b"").encode();
         assert!((0..bytes.len()).all(|len| Announcement::decode(bytes.slice(..len)).is_none()));

@@ -14,10 +14,13 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{Config, GroupId, Incarnation, Message, NodeId, Term, internal::SideMessage};
+use coracle_core::{Body, Config, EntryBatch, GroupId, Incarnation, Message, NodeId, Term, internal::SideMessage};
 use coracle_transport::{Address, Frame, GroupHello, Peer, Refusal, Transport};
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
 use crate::inbox::{Inbox, Item};
 
@@ -26,6 +29,10 @@ pub(crate) const PROCESS_GROUP: GroupId = GroupId(u64::MAX);
 /// Number of groups per heartbeat interval that are notified when a process comes back. The rest find out when their
 /// peer sends a message. Waking them all at once would slow down a process that is still starting its groups.
 const ANNOUNCED_PER_TICK: usize = 20;
+/// More data than the first packets of a connection with a wrong MTU can carry.
+const BULK_BYTES_MIN: usize = 16 << 10;
+/// Time that the next large message may take on a slow link.
+const BULK_GAP_MAX: Duration = Duration::from_secs(40);
 
 /// A group's timeouts. Each neighbor is watched with the shortest timeouts among the shared groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +73,9 @@ struct Neighbor {
     /// there.
     silence: Duration,
     is_down: bool,
+    /// The last time that the process's entries and snapshots added up to [`BULK_BYTES_MIN`], and their size since.
+    bulk_at: Option<Instant>,
+    bulk_bytes: usize,
     /// Groups that have not been told yet that the process is back.
     unannounced: Vec<GroupId>,
     /// Number of groups that the process leads, according to its latest heartbeat.
@@ -87,6 +97,8 @@ impl Neighbor {
             has_carrier: false,
             silence: Duration::ZERO,
             is_down: false,
+            bulk_at: None,
+            bulk_bytes: 0,
             unannounced: Vec::new(),
             leaderships: None,
             notices_sent: 0,
@@ -199,12 +211,34 @@ impl Neighbors {
         }
     }
 
-    /// Records a frame from any group as a sign of life. Under load, it may arrive long before the next process
+    /// Records one process's frames as a sign of life. Under load, they may arrive long before the next process
     /// heartbeat.
-    pub(crate) fn hear(&self, from: NodeId) {
-        if let Some(neighbor) = self.processes.lock().get_mut(&from) {
+    pub(crate) fn hear(&self, frames: &[Frame]) {
+        let Some(first) = frames.first() else { return };
+        let payload = |frame: &Frame| match &frame.message.body {
+            Body::AppendEntries { entries, .. } => entries.iter().map(EntryBatch::size).sum(),
+            Body::InstallSnapshot(piece) => piece.data.len(),
+            Body::Propose { commands, .. } => commands.iter().map(|command| command.len()).sum(),
+            _ => 0,
+        };
+        let bytes: usize = frames.iter().map(payload).sum();
+        if let Some(neighbor) = self.processes.lock().get_mut(&first.message.from) {
             neighbor.hear();
+            neighbor.bulk_bytes += bytes;
+            if neighbor.bulk_bytes >= BULK_BYTES_MIN {
+                neighbor.bulk_bytes = 0;
+                neighbor.bulk_at = Some(Instant::now());
+            }
         }
+    }
+
+    /// Returns whether a process has recently delivered bulk data, which shows that its link works.
+    pub(crate) fn receives_bulk_from(&self, id: NodeId) -> bool {
+        self.processes
+            .lock()
+            .get(&id)
+            .and_then(|neighbor| neighbor.bulk_at)
+            .is_some_and(|at| at.elapsed() < BULK_GAP_MAX)
     }
 
     /// Handles a [`PROCESS_GROUP`] message.
@@ -320,6 +354,11 @@ mod tests {
         (neighbors, inbox)
     }
 
+    fn hear(neighbors: &Neighbors, body: Body) {
+        neighbors
+            .hear(&[Frame { group: GroupId(1), message: Message { from: PEER, to: NodeId(1), term: Term(1), body } }]);
+    }
+
     fn tick(neighbors: &Neighbors, times: usize) {
         (0..times).for_each(|_| assert_eq!(neighbors.processes.lock().get_mut(&PEER).unwrap().tick(TICK), Some(TICK)));
     }
@@ -336,12 +375,12 @@ mod tests {
     async fn c17_silence_is_reported_at_once_and_the_return_gradually() {
         let (neighbors, inbox) = sharing(50);
         tick(&neighbors, 10);
-        neighbors.hear(PEER);
+        hear(&neighbors, Body::TimeoutNow);
         tick(&neighbors, 10);
         assert_eq!(told(&inbox), (0, 0));
         tick(&neighbors, 5);
         assert_eq!((told(&inbox), neighbors.is_down(PEER)), ((50, 0), true));
-        neighbors.hear(PEER);
+        hear(&neighbors, Body::TimeoutNow);
         tick(&neighbors, 1);
         assert_eq!((told(&inbox), neighbors.is_down(PEER)), ((0, ANNOUNCED_PER_TICK), false));
         tick(&neighbors, 2);
@@ -364,6 +403,19 @@ mod tests {
             [1, 1].into_iter().for_each(heartbeat);
             assert_eq!(told(&inbox), (3, 0));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn c37_only_recent_bulk_data_shows_that_a_link_works() {
+        let (neighbors, _) = sharing(1);
+        let command = |len| Body::Propose { nonce: 0, sequence: 1, commands: vec![vec![0; len].into()] };
+        hear(&neighbors, command(1000));
+        assert!(!neighbors.receives_bulk_from(PEER));
+        (0..16).for_each(|_| hear(&neighbors, command(1000)));
+        hear(&neighbors, Body::TimeoutNow);
+        assert!(neighbors.receives_bulk_from(PEER));
+        tokio::time::advance(BULK_GAP_MAX).await;
+        assert!(!neighbors.receives_bulk_from(PEER));
     }
 
     #[tokio::test]

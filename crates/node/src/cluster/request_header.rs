@@ -12,6 +12,7 @@ pub(crate) enum Tag {
     Application = 0xa4,
     Node = 0xa6,
     Removal = 0xa7,
+    Report = 0xa8,
 }
 
 impl Tag {
@@ -38,8 +39,8 @@ mod tests {
 
     #[test]
     fn c26_headers_keep_the_bytes_of_0_1_3_and_do_not_overlap() {
-        let tags = [Applied, Metadata, LoadedState, Application, Node, Removal];
-        for (tag, byte) in tags.into_iter().zip([0xa1, 0xa2, 0xa3, 0xa4, 0xa6, 0xa7]) {
+        let tags = [Applied, Metadata, LoadedState, Application, Node, Removal, Report];
+        for (tag, byte) in tags.into_iter().zip([0xa1, 0xa2, 0xa3, 0xa4, 0xa6, 0xa7, 0xa8]) {
             let request = tag.encode(&[0x0102], b"x");
             assert_eq!(request[..], [byte, 2, 1, 0, 0, 0, 0, 0, 0, b'x']);
             assert_eq!(tag.decode::<1>(&request[..8]), None);

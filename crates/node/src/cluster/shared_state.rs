@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::{
     cluster::{
-        applied::AppliedQuestion,
+        applied::MemberQuestion,
         bootstrap_state::BootstrapState,
         format_support::FormatSupport,
         member_requests::MemberRequests,
@@ -30,6 +30,7 @@ use crate::{
         message_totals::MessageTotals,
         observation::Observation,
         observers::{Detail, ObserverList},
+        symptoms::Symptoms,
     },
 };
 
@@ -45,6 +46,7 @@ pub(crate) struct SharedNodeState {
     /// Rate limits log lines about moved members and copies.
     pub(crate) moved_log: LogLimit,
     pub(crate) state_questions: StateQuestions,
+    pub(crate) symptoms: Mutex<Symptoms>,
     pub(crate) activity: watch::Sender<Activity>,
     pub(crate) events: EventChannel,
     /// Voters that this node may transfer leadership to. Empty unless it leads a group that can be balanced.
@@ -125,6 +127,7 @@ impl SharedNodeState {
             moves: Moves::default(),
             moved_log: LogLimit::new(1, LOG_INTERVAL),
             state_questions: StateQuestions::default(),
+            symptoms: Mutex::default(),
             activity: watch::Sender::new(Activity::Awake),
             events: EventChannel::default(),
             successors: Mutex::default(),
@@ -320,10 +323,10 @@ impl SharedNodeState {
         status.map(|status| status.borrow().clone())
     }
 
-    /// Answers an applied index request, if it is addressed to this node and the replica is running.
-    pub(crate) fn applied_index(&self, question: AppliedQuestion) -> Option<Index> {
+    /// Returns the status, if the question is addressed to this node and the replica is running.
+    pub(crate) fn status_for(&self, question: MemberQuestion) -> Option<Arc<Status>> {
         let is_own = question.member == self.own().id && Some(question.cluster) == self.bootstrap.cluster();
-        self.status().filter(|_| is_own).map(|status| status.applied_index)
+        self.status().filter(|_| is_own)
     }
 
     /// Records that `peer` rejected this node as a non-member. Returns whether the rejection is new.
@@ -367,6 +370,7 @@ impl SharedNodeState {
         if let (Some(ours), Some(theirs)) = (cluster, theirs.cluster)
             && ours != theirs
         {
+            self.note_other_cluster(theirs);
             return Err(Refusal::Cluster { ours, theirs });
         }
         let state = self.state.lock();

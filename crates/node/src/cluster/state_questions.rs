@@ -72,7 +72,7 @@ impl StateQuestions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cluster::applied::AppliedQuestion, tests::open_inbox};
+    use crate::{cluster::applied::MemberQuestion, tests::open_inbox};
 
     const POSITION: StatePosition = StatePosition { cluster: ClusterId(3), term: Term(4), index: Index(5) };
 
@@ -81,7 +81,7 @@ mod tests {
         let question = StateQuestion { group: GroupId(1), leader: NodeId(2), position: POSITION };
         let bytes = question.encode();
         assert_eq!(StateQuestion::decode(&bytes), Some(question));
-        assert_eq!(AppliedQuestion::decode(&bytes), None);
+        assert_eq!(MemberQuestion::decode(Tag::Applied, &bytes), None);
         assert!(coracle_replica::Inquiry::decode(&bytes).is_err());
         for len in 0..bytes.len() {
             assert_eq!(StateQuestion::decode(&bytes[..len]), None);

@@ -74,6 +74,11 @@ impl EventLoop {
         }
     }
 
+    /// Returns whether a peer's process has recently delivered bulk data for any group.
+    pub(super) fn receives_bulk_from(&self, peer: NodeId) -> bool {
+        self.hibernation.neighbors.as_ref().is_some_and(|neighbors| neighbors.receives_bulk_from(peer))
+    }
+
     pub(super) fn unwatch_process(&mut self, peer: NodeId) {
         if let Some(neighbors) = &self.hibernation.neighbors {
             neighbors.unwatch(self.state.group(), peer);

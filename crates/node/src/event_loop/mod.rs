@@ -11,6 +11,7 @@ mod rebuild;
 mod refresh;
 mod report;
 mod stopwatch;
+mod symptoms;
 mod wait;
 mod withdrawal;
 
@@ -21,7 +22,7 @@ use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, Persist, RejectReaso
 use coracle_replica::{Completion, Consistency, Effect, Input, Replica, RequestError, RequestId, RequestMap};
 use coracle_storage::Store;
 use coracle_transport::Transport;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{
     clock::Clock,
@@ -102,6 +103,8 @@ pub(crate) struct EventLoop {
     has_abandoned_snapshot: bool,
     /// Likewise for a snapshot that the state machine refused.
     has_refused_snapshot: bool,
+    /// Whether a write has timed out, and none has succeeded since.
+    has_failed_writes: bool,
     /// The reason the replica stopped.
     fatal: Option<StopReason>,
 }
@@ -156,6 +159,7 @@ impl EventLoop {
             failure: None,
             has_abandoned_snapshot: false,
             has_refused_snapshot: false,
+            has_failed_writes: false,
             fatal: None,
         };
         event_loop.sync_peers(process.clock.now());
@@ -289,10 +293,9 @@ impl EventLoop {
                 }
             }
             Item::Cancel(request) => {
-                if self.pending.remove(&request).is_none() {
-                    // The request has already completed, or is in `reads`, which skips it.
-                    return;
-                }
+                // Otherwise, the request has already completed, or is in `reads`, which skips it.
+                let Some(pending) = self.pending.remove(&request) else { return };
+                self.note_failed_write(now, &pending);
                 Input::Cancel { request }
             }
             Item::Input(Input::Done(Completion::Answered { request, answer })) if self.reads.is_running(request) => {
@@ -344,6 +347,7 @@ impl EventLoop {
 
     /// Delivers a request's outcome. Its pipeline is woken when the turn ends.
     pub(crate) fn finish(&mut self, now: Time, pending: PendingRequest, outcome: Outcome) {
+        self.note_outcome(now, &pending, &outcome);
         let waiter = pending.end(&self.state.meter, now, &outcome);
         self.to_wake.extend(waiter.complete_deferred(outcome));
         self.completed_together += 1;
@@ -522,7 +526,8 @@ impl EventLoop {
             Event::Repaired => tracing::info!("repaired the log"),
             Event::StateDamaged | Event::StateGivenUp => self.report_abandoned_state(now),
             Event::StateRebuilt { index } => self.report_rebuilt_state(*index),
-            Event::DiskSlow => {
+            // A full disk is logged as such.
+            Event::DiskSlow if !self.replica.raft().is_full() => {
                 if let Some(suppressed) = self.pacer.disk_log.permit() {
                     tracing::warn!(suppressed, "slow disk: a log write exceeded its timeout");
                 }
@@ -541,9 +546,8 @@ impl EventLoop {
             Event::TransferAborted { to } => {
                 tracing::info!(to = to.map(|to| to.to_string()), "aborted a leadership transfer")
             }
-            Event::CatchUpAbandoned { peer, is_disk_low } => {
-                tracing::warn!(%peer, is_disk_low, "a member is not catching up, and the log cannot be kept for it; it needs another snapshot");
-            }
+            Event::CatchUpAbandoned { peer, is_disk_low } => self.report_abandoned_peer(*peer, *is_disk_low),
+            Event::ReplicationStalled => self.report_stalled_replication(),
             Event::DiskRecovered => tracing::info!("the slow log write completed"),
             _ => {}
         }
@@ -556,7 +560,9 @@ impl EventLoop {
         self.state.set_vote(self.replica.raft().vote());
         self.state.meter.set_write_time(self.replica.raft().write_time());
         self.publish_successors();
-        self.published.send_replace(Arc::new(self.replica.status()));
+        let status = self.replica.status();
+        self.state.symptoms.lock().update(&status, Instant::now());
+        self.published.send_replace(Arc::new(status));
         self.published_at = now;
         self.is_changed = false;
     }

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, mem};
 
-use coracle_core::{Body, Event, Message, NodeId, NodeRecord, Role, Status, Term, Time, internal::SideMessage};
+use coracle_core::{
+    Body, Event, Message, NodeId, NodeRecord, Role, Status, Term, Time,
+    internal::{SideMessage, Signal},
+};
 use coracle_transport::{Frame, Sent};
 
 use crate::{
@@ -124,6 +127,10 @@ impl EventLoop {
         let is_urgent = message.body.is_urgent();
         // The replica does not know its peers' versions.
         if let Some(side) = SideMessage::from_body(&message.body) {
+            if matches!(side, SideMessage::Signal(Signal::AwaitingEntries { .. })) && self.receives_bulk_from(to) {
+                // The link is slow rather than broken, and this group's entries are queued behind others (C37).
+                return;
+            }
             let Some(body) = side.to_body_for(self.state.has_carrier(to)) else { return };
             message.body = body;
         }
@@ -210,6 +217,7 @@ fn observation(event: &NodeEvent) -> Observation {
             | Event::TransferAborted { .. }
             | Event::Damaged { .. }
             | Event::StateDamaged
+            | Event::ReplicationStalled
             | Event::DiskSlow
             | Event::DiskFull
             | Event::PeerFault { .. },

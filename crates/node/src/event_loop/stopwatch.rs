@@ -1,6 +1,9 @@
 //! Latency measurements for the event loop.
 
-use std::{collections::VecDeque, time::Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use coracle_core::{Index, Term, Time};
 use coracle_replica::{Completion, Input, StateEffect};
@@ -8,7 +11,7 @@ use coracle_replica::{Completion, Input, StateEffect};
 use crate::{
     event_loop::EventLoop,
     observe::measurements::{Meter, count},
-    request::{Outcome, Waiter},
+    request::{CHECK, Outcome, Waiter},
 };
 
 /// Start times for work in progress. Empty while measurements are disabled.
@@ -50,7 +53,7 @@ pub(crate) struct PendingRequest {
 enum RequestKind {
     Write,
     Read,
-    /// An admin request.
+    /// An admin request, or a diagnosis's read.
     Other,
 }
 
@@ -58,10 +61,15 @@ impl PendingRequest {
     pub(crate) fn new(waiter: Waiter, input: &Input, since: Time) -> PendingRequest {
         let kind = match input {
             Input::Propose { .. } => RequestKind::Write,
-            Input::Query { .. } => RequestKind::Read,
+            Input::Query { request, .. } if request.0 & CHECK == 0 => RequestKind::Read,
             _ => RequestKind::Other,
         };
         PendingRequest { waiter, kind, since }
+    }
+
+    /// Returns the time since the request arrived, if it is a write.
+    pub(crate) fn write_age(&self, now: Time) -> Option<Duration> {
+        matches!(self.kind, RequestKind::Write).then(|| now.since(self.since))
     }
 
     /// Records the request's latency, and returns its waiter.

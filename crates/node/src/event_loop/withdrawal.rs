@@ -3,8 +3,13 @@
 use coracle_core::{Time, Withdrawal};
 use coracle_replica::Completion;
 use coracle_storage::internal::RequiredFiles;
+use tracing::Span;
 
 use super::EventLoop;
+use crate::{
+    bootstrap::side_log::{self, Contradiction},
+    cluster::own_problems,
+};
 
 impl EventLoop {
     /// Withdraws instead of stopping if storage work has failed because the files are gone. Returns whether it has.
@@ -20,14 +25,25 @@ impl EventLoop {
     }
 
     pub(super) fn report_withdrawal(&self, reason: Withdrawal) {
-        self.state.withdrawal.get_or_init(|| reason);
+        let is_new = self.state.withdrawal.set(reason).is_ok();
         self.announce_stop();
-        let advice = match reason {
-            Withdrawal::StorageLost => "Its data will be gone once it stops, so back it up first",
-            _ => "It may have writes that the others lack, so back up both sides before you restart or replace it",
-        };
-        tracing::error!(
-            "{reason}; this node no longer serves clients, votes or replicates. {advice}: run `coracle backup --stale` with only this node in --endpoints, or call Node::rescue_query"
-        );
+        tracing::error!("{}", own_problems::withdrawn(reason));
+        if let (Withdrawal::Contradicted { leader }, Some(cluster), true) =
+            (reason, self.state.bootstrap.cluster(), is_new)
+        {
+            self.record(Contradiction { cluster, leader });
+        }
+    }
+
+    /// Makes a contradiction outlast a restart, after which a snapshot could replace the state without any conflict.
+    fn record(&self, contradiction: Contradiction) {
+        let group = self.state.group();
+        let log = self.store.log();
+        let span = Span::current();
+        self.storage.spawn_blocking(move || {
+            if let Err(error) = side_log::record(&*log, group, contradiction) {
+                tracing::error!(parent: span, %error, "failed to record the withdrawal; back up this node before you restart it");
+            }
+        });
     }
 }

@@ -13,9 +13,10 @@ use tokio::{
 
 use crate::{
     cluster::{
-        applied::{AppliedQuestion, decode_answer},
+        applied::{MemberQuestion, decode_answer},
         member_requests::{ANSWER_TIMEOUT, Answering, Handler, MemberRequest, Progress, Recipient},
         metadata::{MetadataError, check},
+        request_header::Tag,
     },
     handle::Node,
     request::BARRIER,
@@ -138,10 +139,10 @@ impl Node {
     }
 
     /// Asks another member for its applied index.
-    async fn ask_applied(&self, member: NodeId) -> Result<Index, String> {
+    pub(super) async fn ask_applied(&self, member: NodeId) -> Result<Index, String> {
         let state = &self.shared.state;
         let cluster = state.bootstrap.cluster().ok_or("this node does not belong to a cluster")?;
-        let question = AppliedQuestion { group: state.group(), cluster, member }.encode();
+        let question = MemberQuestion { group: state.group(), cluster, member }.encode(Tag::Applied);
         let mut reason = "it is not a member".to_owned();
         for address in state.possible_addresses(member) {
             match self.shared.transport.ask(&address, question.clone()).await {

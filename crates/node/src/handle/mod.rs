@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 mod backup;
+mod diagnose;
 pub(crate) mod forward;
 mod inspect;
 pub(crate) mod members;
@@ -27,6 +28,7 @@ use bytes::Bytes;
 use coracle_core::{Config, Fatal, NodeId, Status};
 use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId, StateTime};
 use coracle_transport::{Address, Transport};
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::{oneshot, watch},
@@ -73,6 +75,8 @@ pub(crate) struct Shared {
     pub(crate) command_timeout: Option<Duration>,
     pub(crate) command_check: Option<CommandCheck>,
     pub(crate) state_time: StateTime,
+    pub(crate) checks: Mutex<diagnose::Checks>,
+    pub(crate) may_hibernate: bool,
 }
 
 impl Drop for Shared {

@@ -9,10 +9,11 @@ use coracle_storage::MachineId;
 
 use crate::{
     cluster::{
-        applied::{AppliedQuestion, CLOCK_QUESTION, encode_answer, encode_clock},
+        applied::{CLOCK_QUESTION, MemberQuestion, encode_answer, encode_clock},
         member_requests::MemberRequest,
         metadata::{ACCEPTED, Announcement},
         removal::{RemovalMessage, Standing},
+        request_header::Tag,
         state_questions::StateQuestion,
     },
     host::{GroupHost, HostedGroup},
@@ -39,9 +40,13 @@ impl GroupHost {
             let hosted = self.hosted(group).filter(|hosted| hosted.state.own().id == leader);
             return hosted.map(|it| it.state.state_questions.ask(position, &it.inbox)).unwrap_or_default();
         }
-        if let Some(question) = AppliedQuestion::decode(&question) {
-            let applied = self.hosted(question.group).and_then(|hosted| hosted.state.applied_index(question));
-            return applied.map(encode_answer).unwrap_or_default();
+        if let Some(question) = MemberQuestion::decode(Tag::Applied, &question) {
+            let status = self.hosted(question.group).and_then(|hosted| hosted.state.status_for(question));
+            return status.map(|status| encode_answer(status.applied_index)).unwrap_or_default();
+        }
+        if let Some(question) = MemberQuestion::decode(Tag::Report, &question) {
+            let report = |hosted: HostedGroup| Some(hosted.state.report(&*hosted.state.status_for(question)?));
+            return self.hosted(question.group).and_then(report).map(|report| report.encode()).unwrap_or_default();
         }
         if let Some(announcement) = Announcement::decode(question.clone()) {
             let hosted = self.hosted(announcement.group);

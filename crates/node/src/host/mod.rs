@@ -4,7 +4,7 @@ mod answers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, iter, mem,
+    fmt, iter, mem, slice,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -219,9 +219,9 @@ impl GroupHost {
         Ok(())
     }
 
-    fn hear(&self, frame: Option<&Frame>) {
-        if let (Some(neighbors), Some(frame)) = (&self.neighbors, frame) {
-            neighbors.hear(frame.message.from);
+    fn hear(&self, frames: &[Frame]) {
+        if let Some(neighbors) = &self.neighbors {
+            neighbors.hear(frames);
         }
     }
 
@@ -363,7 +363,7 @@ impl Host for GroupHost {
     }
 
     fn receive(&self, mut frames: Vec<Frame>) {
-        self.hear(frames.first());
+        self.hear(&frames);
         // A stable sort keeps each group's frames in order.
         frames.sort_by_key(|frame| frame.group);
         let mut frames = frames.into_iter().peekable();
@@ -377,7 +377,7 @@ impl Host for GroupHost {
     }
 
     fn receive_one(&self, frame: Frame) {
-        self.hear(Some(&frame));
+        self.hear(slice::from_ref(&frame));
         self.deliver(frame.group, iter::once(frame.message));
     }
 

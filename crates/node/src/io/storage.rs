@@ -321,6 +321,11 @@ impl Storage {
         }
     }
 
+    /// Runs rare storage work on a thread of its own. Closing waits for it.
+    pub(crate) fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        self.tracker.spawn_blocking(work);
+    }
+
     pub(crate) fn access_snapshot(&self, work: SnapshotWork) {
         self.snapshots.push(work);
     }

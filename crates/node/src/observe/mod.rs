@@ -1,6 +1,7 @@
 //! Status, events and measurements.
 
 pub(crate) mod connections;
+pub(crate) mod diagnosis;
 pub(crate) mod event;
 pub(crate) mod latency;
 pub(crate) mod measurements;
@@ -9,3 +10,4 @@ pub(crate) mod observation;
 pub(crate) mod observers;
 pub(crate) mod round_trip;
 pub(crate) mod status;
+pub(crate) mod symptoms;

@@ -163,8 +163,8 @@ pub(crate) enum Command {
     Status,
     /// Check that the cluster has a quorum
     ///
-    /// Exits with 0 if a linearizable read succeeds within --timeout, with 69 if it times out, and with 77 if it needs
-    /// credentials.
+    /// Exits with 0 if entries commit and every endpoint that is up serves linearizable reads within --timeout, with 69
+    /// if not, and with 77 if it needs credentials. A node that is down is only a warning while a quorum remains.
     Health,
     /// Live view of roles, log positions and throughput
     ///

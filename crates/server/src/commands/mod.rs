@@ -18,6 +18,7 @@ pub(crate) mod migrate;
 mod options;
 pub(crate) mod output;
 pub(crate) mod presence;
+mod problems;
 mod process_tree;
 mod program;
 mod progress;

@@ -4,20 +4,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytesize::ByteSize;
 use coracle::{
+    ProblemKind,
     client::{
         Client, NodeView,
-        pb::{Diagnosis, DiskUsage, MemberRole, NodeDetails, Role, StatusResponse, UpgradeStatus, UsageResponse},
+        pb::{Diagnosis, MemberRole, NodeDetails, ProblemList, Role, StatusResponse, UpgradeStatus, UsageResponse},
     },
     level::Error,
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 
-use super::{space, upgrade};
+use super::{problems, space, upgrade};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    node_state::{WITHDRAWN, id, name, problem, role, with_details, with_diagnosis},
+    node_state::{id, name, problems_of_older_node, role, with_details, with_diagnosis, with_problems},
     out, text,
 };
 
@@ -50,6 +51,7 @@ struct Details {
     space: UsageResponse,
     node: NodeDetails,
     diagnosis: Option<Diagnosis>,
+    problems: Option<ProblemList>,
     upgrade: Option<UpgradeStatus>,
 }
 
@@ -59,11 +61,12 @@ impl Details {
             return Details::default();
         }
         let endpoint = &view.endpoint;
-        let (measured, space, node, diagnosis, upgrade) = tokio::join!(
+        let (measured, space, node, diagnosis, problems, upgrade) = tokio::join!(
             client.measure(endpoint),
             client.space_usage(endpoint),
             client.inspect(endpoint),
             client.diagnose(endpoint),
+            client.problems(endpoint),
             client.upgrade_status(endpoint)
         );
         let format = measured.ok().map(|measured| measured.format).filter(|format| *format > 0);
@@ -72,18 +75,16 @@ impl Details {
             space: space.unwrap_or_default(),
             node: node.unwrap_or_default(),
             diagnosis: diagnosis.ok(),
+            problems: problems.ok(),
             upgrade: upgrade.ok(),
         }
     }
 
-    /// Returns the node's disk if it is down to its reserve.
-    fn low_disk(&self) -> Option<DiskUsage> {
-        self.space.disk.filter(|disk| disk.reserve_bytes > 0 && disk.room_bytes == 0)
+    fn problems(&self, status: &StatusResponse) -> ProblemList {
+        let older = || problems_of_older_node(status, &self.node, &self.diagnosis.clone().unwrap_or_default());
+        self.problems.clone().unwrap_or_else(older)
     }
 }
-
-/// Remaining validity below which a certificate's expiry is reported.
-const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 86_400);
 
 const HEAD: [&str; 13] = [
     "ENDPOINT",
@@ -111,20 +112,9 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
         });
     }
     let mut lines = vec![text::columns(&rows)];
-    for view in views {
-        match &view.status {
-            Err(error) => lines.push(format!("{}: {error}", view.endpoint)),
-            Ok(status) => lines.extend(problem(status).map(|problem| format!("{}: {problem}", view.endpoint))),
-        }
-    }
-    lines.extend(views.iter().zip(details).flat_map(|(view, details)| warnings(view, &details.node)));
-    lines.extend(views.iter().zip(details).flat_map(|(view, details)| timing(view, details)));
-    lines.extend(low_disks(views, details));
-    lines.extend(different_clusters(views));
-    // A recovery begins by stopping nodes, which can destroy a withdrawn node's data.
-    if !details.iter().any(|details| has_withdrawn(&details.node)) {
-        lines.extend(missing_leader(views).into_iter().map(str::to_owned));
-    }
+    lines.extend(views.iter().zip(details).filter_map(|(view, details)| timing(view, details)));
+    lines.extend(views.iter().filter_map(|view| Some(format!("{}: {}", view.endpoint, view.status.as_ref().err()?))));
+    lines.extend(diagnoses(views, details));
     let applied = |view: &NodeView| view.status.as_ref().map_or(0, |status| status.applied_index);
     let sizes = views.iter().zip(details).filter_map(|(view, details)| Some((applied(view), details.space.data?)));
     lines.extend(sizes.max_by_key(|(applied, _)| *applied).map(|(_, data)| space::describe(&data)));
@@ -140,8 +130,24 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
     lines.join("\n")
 }
 
-fn has_withdrawn(node: &NodeDetails) -> bool {
-    node.not_ready.as_deref() == Some(WITHDRAWN)
+/// Returns the nodes' problems, those that only a comparison of the nodes shows, and the cluster's redundancy.
+fn diagnoses(views: &[NodeView], details: &[Details]) -> Vec<String> {
+    let unknown = Details::default();
+    let reports = views.iter().enumerate().filter_map(|(at, view)| {
+        let status = view.status.as_ref().ok()?;
+        let list = details.get(at).unwrap_or(&unknown).problems(status);
+        Some(problems::Report { endpoint: view.endpoint.clone(), node: status.node_id, list })
+    });
+    let reports: Vec<_> = reports.collect();
+    let found = problems::distinct(&reports);
+    let mut lines: Vec<String> = found.iter().map(|(endpoint, problem)| problems::line(endpoint, problem)).collect();
+    // A recovery begins by stopping nodes, which can destroy a withdrawn node's data.
+    if found.iter().all(|(_, problem)| problem.kind != ProblemKind::Withdrawn.as_str()) {
+        lines.extend(missing_leader(views).into_iter().map(str::to_owned));
+    }
+    let redundancy = || problems::least_redundant(&reports).map(problems::redundancy);
+    lines.extend(different_clusters(views).or_else(redundancy));
+    lines
 }
 
 /// Converts Unix milliseconds, up to the last time that RFC 3339 can express.
@@ -150,50 +156,15 @@ fn time(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms.min(END_OF_9999_MS))
 }
 
-/// Returns lines for a certificate that expires soon, and for a failed readiness check that no other line explains.
-fn warnings(view: &NodeView, node: &NodeDetails) -> Vec<String> {
-    let now = SystemTime::now();
-    let expiry = node.certificate_expiry_ms.map(time).filter(|end| *end < now + EXPIRY_NOTICE).map(|end| {
-        let verb = if end < now { "expired" } else { "expires" };
-        format!("certificate or CA {verb} at {}", humantime::format_rfc3339_seconds(end))
-    });
-    let looks_fine = view.status.as_ref().is_ok_and(|status| status.leader_id.is_some() && problem(status).is_none());
-    let not_ready = node
-        .not_ready
-        .as_ref()
-        .filter(|_| looks_fine || has_withdrawn(node))
-        .map(|reason| format!("not ready: {reason}"));
-    expiry.into_iter().chain(not_ready).map(|warning| format!("{}: {warning}", view.endpoint)).collect()
-}
-
-/// Returns a line with a node's sync time and its distance from the others, and one for each of its warnings.
-fn timing(view: &NodeView, details: &Details) -> Vec<String> {
-    let Some(Diagnosis { sync_time_us, peers, warnings }) = &details.diagnosis else { return Vec::new() };
+/// Returns a line with a node's sync time and its distance from the others.
+fn timing(view: &NodeView, details: &Details) -> Option<String> {
+    let Diagnosis { sync_time_us, peers, .. } = details.diagnosis.as_ref()?;
     let peers = peers.iter().map(|peer| {
         let name = name(&details.node, peer.node_id).map_or_else(|| id(peer.node_id), str::to_owned);
         let skew = peer.clock_skew_us.map(|skew| format!(", clock {:+} ms", skew / 1000)).unwrap_or_default();
         format!("; {name}: round trip {:.1} ms{skew}", peer.round_trip_us as f64 / 1e3)
     });
-    let times = format!("sync {:.1} ms{}", *sync_time_us as f64 / 1e3, peers.collect::<String>());
-    [&times].into_iter().chain(warnings).map(|line| format!("{}: {line}", view.endpoint)).collect()
-}
-
-/// Returns a line for each node that is down to its disk reserve, and one with the consequence.
-fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
-    let line = |(view, details): (&NodeView, &Details)| {
-        let disk = details.low_disk()?;
-        let free = ByteSize(disk.free_bytes);
-        let reserve = ByteSize(disk.reserve_bytes);
-        Some(format!(
-            "{}: low on disk space: {free} free, which unflushed data and a reserve of {reserve} need",
-            view.endpoint
-        ))
-    };
-    let mut lines: Vec<String> = views.iter().zip(details).filter_map(line).collect();
-    if !lines.is_empty() {
-        lines.push("Writes that add data need a majority with free space. Delete keys and run `coracle defrag`, or add disk space.".to_owned());
-    }
-    lines
+    Some(format!("{}: sync {:.1} ms{}", view.endpoint, *sync_time_us as f64 / 1e3, peers.collect::<String>()))
 }
 
 /// Returns a line with each node's cluster if the nodes belong to different ones.
@@ -301,10 +272,11 @@ fn as_json(view: &NodeView, details: &Details) -> Json {
         "quota_bytes": data.and_then(|data| data.quota_bytes),
         "disk_free_bytes": disk.map(|disk| disk.free_bytes),
         "disk_reserve_bytes": disk.map(|disk| disk.reserve_bytes),
-        "disk_low": details.low_disk().is_some(),
+        "disk_low": disk.is_some_and(|disk| disk.reserve_bytes > 0 && disk.room_bytes == 0),
         "stopped": (!status.stopped.is_empty()).then_some(&status.stopped),
     });
-    details.diagnosis.iter().fold(with_details(node, status, &details.node), with_diagnosis)
+    let node = with_problems(with_details(node, status, &details.node), &details.problems(status));
+    details.diagnosis.iter().fold(node, with_diagnosis)
 }
 
 #[cfg(test)]

@@ -24,8 +24,10 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn measure(&self) -> pb::Measurements;
     /// Returns the node's name, data counts and readiness.
     fn details(&self) -> pb::NodeDetails;
-    /// Returns the node's sync time, its latency to the other members, and the warnings about both.
-    fn diagnose(&self) -> pb::Diagnosis;
+    /// Returns the node's diagnosis.
+    fn problems(&self) -> pb::ProblemList;
+    /// Returns the node's sync time, its latency to the other members, and its warnings.
+    fn timing(&self) -> pb::Diagnosis;
     /// Returns whether the upgrade to this version is final, and what waits for it.
     async fn upgrade_status(&self) -> pb::UpgradeStatus;
     /// Returns the users and connections that load the node most.

@@ -20,7 +20,7 @@ use tokio::sync::{broadcast, watch};
 use tonic::{Code, Status};
 
 use super::{
-    Diagnostics, LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, monitor::LeaderNotes,
+    LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, monitor::LeaderNotes, node_state,
     to_status,
 };
 
@@ -47,6 +47,7 @@ pub(super) const NOTES: u8 = 8;
 const DIAGNOSE: u8 = 9;
 const REDIS_NOTE: u8 = 10;
 const THROTTLE: u8 = 11;
+const PROBLEMS: u8 = 12;
 
 // Response tags.
 const DONE: u8 = 0;
@@ -99,7 +100,6 @@ impl LocalNode {
             resources: ResourceMonitor::new(node.data_dir()),
             node,
             monitor: Monitor::default(),
-            diagnostics: Diagnostics::default(),
             leader_status: watch::Sender::new(LeaderStatus::Electing),
             settings,
             redis: Mutex::default(),
@@ -120,7 +120,7 @@ impl LocalNode {
     }
 
     async fn ask(&self, member: NodeId, request: Vec<u8>, timeout: Duration) -> Result<Bytes, MemberRequestError> {
-        self.node.ask_member(member, request, self.diagnostics.timeout_for(member, timeout)).await
+        self.node.ask_member(member, request, self.timeout_for(member, timeout)).await
     }
 
     /// Sends a request to the leader. Returns `None` if that is this node, or if no known leader supports such
@@ -159,12 +159,16 @@ impl LocalNode {
     pub(crate) async fn measure_member(
         &self,
         member: NodeId,
-    ) -> Option<(pb::Measurements, pb::NodeDetails, pb::Diagnosis)> {
+    ) -> Option<(pb::Measurements, pb::NodeDetails, pb::Diagnosis, pb::ProblemList)> {
         let ask = |kind: u8| self.ask(member, vec![kind], READ_TIMEOUT);
-        let (measured, details, diagnosis) = tokio::try_join!(ask(MEASURE), ask(INSPECT), ask(DIAGNOSE)).ok()?;
-        let details = decode_answer(&details);
-        let diagnosis = decode_answer(&diagnosis);
-        Some((decode_answer(&measured).ok()?, details.unwrap_or_default(), diagnosis.unwrap_or_default()))
+        let answers = tokio::try_join!(ask(MEASURE), ask(INSPECT), ask(DIAGNOSE), ask(PROBLEMS));
+        let (measured, details, diagnosis, problems) = answers.ok()?;
+        let measured: pb::Measurements = decode_answer(&measured).ok()?;
+        let details = decode_answer(&details).unwrap_or_default();
+        let diagnosis = decode_answer(&diagnosis).unwrap_or_default();
+        let older = || Some(node_state::problems_of_older_node(measured.status.as_ref()?, &details, &diagnosis));
+        let problems = decode_answer(&problems).ok().or_else(older)?;
+        Some((measured, details, diagnosis, problems))
     }
 
     /// Asks a member to describe itself. Returns `None` on a timeout, and an empty description if it does not
@@ -249,7 +253,8 @@ impl LocalNode {
             }
             MEASURE => self.measure().encode_to_vec(),
             INSPECT => self.details().encode_to_vec(),
-            DIAGNOSE => self.diagnose().encode_to_vec(),
+            DIAGNOSE => self.timing().encode_to_vec(),
+            PROBLEMS => self.problems().encode_to_vec(),
             REDIS_NOTE => {
                 // An error means that this node executes no Redis commands.
                 let _ = self.redis_notes.send(Bytes::copy_from_slice(message));

@@ -13,7 +13,6 @@ pub mod node_state;
 mod notes;
 mod quorum;
 pub mod rates;
-mod readiness;
 mod resources;
 mod token_keys;
 
@@ -40,7 +39,6 @@ pub(crate) use self::{
     monitor::ConnectionCount,
 };
 use self::{
-    diagnosis::Diagnostics,
     monitor::Monitor,
     notes::{Notes, unix_ms},
     resources::ResourceMonitor,
@@ -71,7 +69,6 @@ pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
     pub(crate) monitor: Monitor,
-    diagnostics: Diagnostics,
     pub(crate) leader_status: tokio::sync::watch::Sender<coracle_listener::LeaderStatus>,
     settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
@@ -114,8 +111,12 @@ impl NodeControl for LocalNode {
         self.own_details()
     }
 
-    fn diagnose(&self) -> pb::Diagnosis {
-        self.own_diagnosis()
+    fn problems(&self) -> pb::ProblemList {
+        self.own_problems()
+    }
+
+    fn timing(&self) -> pb::Diagnosis {
+        self.own_timing()
     }
 
     async fn upgrade_status(&self) -> pb::UpgradeStatus {

@@ -7,7 +7,6 @@ use std::{
 
 use coracle::{Metric, Metrics, Samples, client::pb, core::NodeId};
 use coracle_listener::Budget;
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
     sync::watch,
@@ -16,12 +15,9 @@ use tokio::{
 };
 
 use super::{
-    LocalNode, NodeControl,
-    completeness::INCOMPLETE,
-    diagnosis, forward,
+    LocalNode, NodeControl, forward,
     notes::{self, Notes, unix_ms},
     quorum,
-    readiness::{self, LeaderCommits},
 };
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +27,6 @@ pub(crate) struct Monitor {
     pub(super) notes: watch::Sender<Notes>,
     /// Start time of the last complete round that collected all members' notes. Locked during a round.
     pub(super) notes_collected: tokio::sync::Mutex<Option<Instant>>,
-    leader_commits: Mutex<LeaderCommits>,
     pub(super) grpc_connections: ConnectionCount,
     pub(crate) redis_connections: ConnectionCount,
 }
@@ -45,6 +40,7 @@ pub(crate) struct ConnectionCount(Arc<()>);
 pub(super) struct LeaderNotes {
     #[prost(message, required, tag = "1")]
     pub(super) notes: Notes,
+    /// Followers up to version 0.1.3 derive their readiness from it.
     #[prost(uint64, tag = "2")]
     commit_index: u64,
 }
@@ -57,11 +53,10 @@ impl LocalNode {
             tasks.spawn(notes::keep_saved(self.monitor.notes.subscribe(), directory.to_owned()));
         }
         tasks.spawn(Arc::clone(self).exchange_notes());
-        tasks.spawn(Arc::clone(self).ping_members());
-        tasks.spawn(Arc::clone(self).follow_catch_ups());
+        tasks.spawn(Arc::clone(self).keep_diagnosing());
         tasks.spawn(Arc::clone(self).limit_apply_lag());
         let local = Arc::clone(self);
-        tasks.spawn(async move { quorum::follow(&local.node, &local.diagnostics, &local.leader_status).await });
+        tasks.spawn(async move { quorum::follow(&local.node, &local.leader_status).await });
     }
 
     async fn exchange_notes(self: Arc<Self>) {
@@ -73,9 +68,8 @@ impl LocalNode {
             }
             let names = [(self.node.id().0, self.settings.name.clone())].into();
             let own = Notes { names, ..self.monitor.notes.borrow().clone() };
-            if let Some(Ok(LeaderNotes { notes, commit_index })) = self.ask_leader(forward::NOTES, &own).await {
+            if let Some(Ok(LeaderNotes { notes, .. })) = self.ask_leader(forward::NOTES, &own).await {
                 self.learn(notes);
-                self.monitor.leader_commits.lock().push(commit_index);
             }
             sleep(EXCHANGE_INTERVAL).await;
         }
@@ -99,7 +93,7 @@ impl LocalNode {
     }
 
     /// Returns the earliest expiry among the peer and client certificates.
-    fn certificate_expiry(&self) -> Option<SystemTime> {
+    pub(super) fn certificate_expiry(&self) -> Option<SystemTime> {
         let expiries = self.node.certificate_expiry().into_iter();
         #[cfg(feature = "tls")]
         let expiries =
@@ -123,14 +117,6 @@ impl LocalNode {
         let expiry = self.certificate_expiry();
         let Notes { mut names, last_backup_ms, .. } = self.monitor.notes.borrow().clone();
         let named = |it: &pb::Member| Some(pb::MemberName { node_id: it.node_id, name: names.remove(&it.node_id)? });
-        let not_ready = if self.node.withdrawal().is_some() {
-            Some(super::node_state::WITHDRAWN)
-        } else if self.node.is_running() {
-            let incomplete = (!self.settings.completeness.is_complete()).then_some(INCOMPLETE);
-            readiness::problem(&status, expiry, &self.monitor.leader_commits.lock()).or(incomplete)
-        } else {
-            Some("this node is shutting down")
-        };
         pb::NodeDetails {
             name: self.settings.name.clone(),
             members: status.members.iter().filter_map(named).collect(),
@@ -142,7 +128,7 @@ impl LocalNode {
             is_disk_low: self.node.disk_usage().is_some_and(|disk| disk.is_low()),
             certificate_expiry_ms: expiry.map(unix_ms),
             last_backup_ms,
-            not_ready: not_ready.map(str::to_owned),
+            not_ready: self.diagnosis().critical().map(|problem| problem.cause.clone()),
         }
     }
 
@@ -184,7 +170,7 @@ impl LocalNode {
         metrics.push(Metric { name: "coracle_client_connections", help: "Open client connections.", samples });
         let help = "Total user and system CPU time in seconds.";
         metrics.push(Metric::counter("process_cpu_seconds_total", help, resources.cpu_seconds));
-        metrics.extend(diagnosis::metrics(&self.diagnose()));
+        metrics.extend(self.diagnosis_metrics());
         Metrics(metrics)
     }
 }

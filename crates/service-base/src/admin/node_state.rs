@@ -1,12 +1,9 @@
 //! Formats node state for the CLI and the dashboard.
 
-use coracle::client::pb::{self, Role, StatusResponse};
+use coracle::client::pb::{self, MemberRole, Role, StatusResponse};
 use serde_json::{Value as Json, json};
 
 use crate::admin::rates::{Rate, Rates};
-
-/// The reason why a node that has withdrawn is not ready (C36).
-pub const WITHDRAWN: &str = "this node serves only backups, to protect its data; see its log before you stop it";
 
 /// Formats a node ID or cluster ID.
 pub fn id(id: u64) -> String {
@@ -60,6 +57,56 @@ pub fn problem(status: &StatusResponse) -> Option<String> {
         }),
         (stopped, _) => Some(stopped.to_owned()),
     }
+}
+
+/// Returns the nearest equivalent of a diagnosis for a node up to version 0.1.3. Only a leader's has a voter count.
+pub fn problems_of_older_node(
+    status: &StatusResponse,
+    details: &pb::NodeDetails,
+    diagnosis: &pb::Diagnosis,
+) -> pb::ProblemList {
+    let unknown =
+        |is_critical, cause| pb::Problem { kind: "unknown".to_owned(), is_critical, cause, ..Default::default() };
+    let own = problem(status).or_else(|| details.not_ready.clone());
+    let low_disk = details.is_disk_low.then(|| "low on disk space".to_owned());
+    let warnings = low_disk.into_iter().chain(diagnosis.warnings.iter().cloned());
+    let mut list = pb::ProblemList::default();
+    list.problems.extend(own.map(|cause| unknown(details.not_ready.is_some(), cause)));
+    list.problems.extend(warnings.map(|cause| unknown(false, cause)));
+    let is_voter = |member: &&pb::Member| member.role() == Some(MemberRole::Voter) && status.role() == Role::Leader;
+    for voter in status.members.iter().filter(is_voter) {
+        list.voters += 1;
+        if matches!(&*voter.state, "leading" | "replicating") {
+            list.healthy_voters += 1;
+        } else {
+            let name = name(details, voter.node_id).map_or_else(|| id(voter.node_id), str::to_owned);
+            let cause = format!("{name} is {}", voter.state);
+            list.problems.push(pb::Problem { member: Some(voter.node_id), ..unknown(false, cause) });
+        }
+    }
+    list.failures_tolerated = list.healthy_voters.saturating_sub(list.voters / 2 + 1);
+    list
+}
+
+/// Adds a diagnosis to a node's JSON object. The counts are null if the node does not know them.
+pub fn with_problems(mut node: Json, list: &pb::ProblemList) -> Json {
+    let count = |count: u32| json!((list.voters > 0).then_some(count));
+    node["problems"] = list.problems.iter().map(problem_json).collect();
+    node["voters"] = count(list.voters);
+    node["healthy_voters"] = count(list.healthy_voters);
+    node["failures_tolerated"] = count(list.failures_tolerated);
+    node
+}
+
+/// Returns a problem as JSON.
+pub fn problem_json(problem: &pb::Problem) -> Json {
+    json!({
+        "kind": problem.kind,
+        "severity": if problem.is_critical { "critical" } else { "warning" },
+        "member": problem.member.map(id),
+        "cause": problem.cause,
+        "next_step": problem.next_step,
+    })
 }
 
 /// Returns a cluster member as JSON.
@@ -142,7 +189,7 @@ pub fn clients(heaviest: &pb::ListClientsResponse) -> Json {
     })
 }
 
-/// Adds a diagnosis to a node's JSON object. Times are in milliseconds.
+/// Adds the timing and the warnings to a node's JSON object. Times are in milliseconds.
 pub fn with_diagnosis(mut node: Json, diagnosis: &pb::Diagnosis) -> Json {
     let peer = |peer: &pb::PeerTiming| {
         let skew = peer.clock_skew_us.map(|skew| skew as f64 / 1e3);

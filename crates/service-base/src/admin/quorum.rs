@@ -6,17 +6,16 @@ use coracle::{Detail, Node, NodeEvent, NodeRole, Observer};
 use coracle_listener::LeaderStatus;
 use tokio::{sync::watch, time::timeout};
 
-use super::diagnosis::Diagnostics;
-
 /// Minimum time without a leader after which the quorum counts as lost.
 const LEADERLESS_MIN: Duration = Duration::from_secs(2);
 
 /// Keeps `status` up to date, and reports the loss and the return of the quorum.
-pub(super) async fn follow(node: &Node, diagnostics: &Diagnostics, status: &watch::Sender<LeaderStatus>) {
+pub(super) async fn follow(node: &Node, status: &watch::Sender<LeaderStatus>) {
     let mut observer = node.observe(Detail::Changes);
     let mut had_leader = false;
     loop {
-        let round_trip = diagnostics.round_trip_max(node.raft_status().membership.voters());
+        let round_trip = |voter| Some(node.recent_ping(voter)?.round_trip);
+        let round_trip = node.raft_status().membership.voters().filter_map(round_trip).max().unwrap_or_default();
         let limit = leaderless_max(node.election_timeout_max(), round_trip, node.write_time());
         if timeout(limit, wait_until(node, &mut observer, true)).await.is_err() {
             status.send_replace(LeaderStatus::Lost);

@@ -49,6 +49,7 @@ fn problem(event: &NodeEvent) -> String {
     match event {
         NodeEvent::Replica(Event::DiskFull) => "ran out of disk space and is rejecting writes".to_owned(),
         NodeEvent::Replica(Event::Withdrew(reason)) => format!("serves only backups: {reason}"),
+        NodeEvent::Replica(Event::ReplicationStalled) => "stepped down: its entries reach no follower".to_owned(),
         NodeEvent::Replica(Event::DiskSlow) => "has a slow disk and will not campaign".to_owned(),
         NodeEvent::Replica(Event::Damaged { at }) => format!("is repairing its log from index {at}"),
         NodeEvent::Replica(Event::StateDamaged) => "found corrupt data and is rebuilding its state".to_owned(),

@@ -116,8 +116,8 @@ impl Feed {
             push_all(samples, [json!([now_ms(), node_state::rates(&rates)])], SAMPLES_MAX);
         }
         if has_viewers {
-            let own =
-                node_state::with_diagnosis(node_state::node(&measured, &node.details(), &rates), &node.diagnose());
+            let own = node_state::with_diagnosis(node_state::node(&measured, &node.details(), &rates), &node.timing());
+            let own = node_state::with_problems(own, &node.problems());
             let update = json!({ "now": now_ms(), "node": own, "others": others, "events": new_events });
             // An error means that the last viewer has just left.
             let _ = self.updates.send(event("update", &update));
@@ -135,8 +135,9 @@ impl Feed {
             let requests = members.map(|member| local.measure_member(member.id));
             let measured = join_all(requests).await;
             let (now, State { meter, others, .. }) = (Instant::now(), &mut *self.state.lock());
-            let described = measured.iter().flatten().map(|(other, details, diagnosis)| {
-                node_state::with_diagnosis(node_state::node(other, details, &meter.add(other, now)), diagnosis)
+            let described = measured.iter().flatten().map(|(other, details, diagnosis, problems)| {
+                let node = node_state::node(other, details, &meter.add(other, now));
+                node_state::with_problems(node_state::with_diagnosis(node, diagnosis), problems)
             });
             *others = described.collect();
         }

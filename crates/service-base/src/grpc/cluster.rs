@@ -7,7 +7,8 @@ use coracle::{
         Refusal, RefusalKind,
         pb::{
             self, cluster_server::Cluster, diagnostics_server::Diagnostics, inspection_server::Inspection,
-            metadata_server::Metadata, monitoring_server::Monitoring, upgrades_server::Upgrades,
+            metadata_server::Metadata, monitoring_server::Monitoring, problems_server::Problems,
+            upgrades_server::Upgrades,
         },
         status,
     },
@@ -136,9 +137,16 @@ impl Upgrades for ClusterService {
 }
 
 #[tonic::async_trait]
+impl Problems for ClusterService {
+    async fn list_problems(&self, _: Request<pb::ListProblemsRequest>) -> Result<Response<pb::ProblemList>, Status> {
+        Ok(Response::new(self.node.problems()))
+    }
+}
+
+#[tonic::async_trait]
 impl Diagnostics for ClusterService {
     async fn diagnose(&self, _: Request<pb::DiagnoseRequest>) -> Result<Response<pb::Diagnosis>, Status> {
-        Ok(Response::new(self.node.diagnose()))
+        Ok(Response::new(self.node.timing()))
     }
 
     async fn list_clients(

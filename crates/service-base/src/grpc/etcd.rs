@@ -73,6 +73,10 @@ impl Cluster for Members {
         self.local.node.withdrawal().is_some()
     }
 
+    fn stall(&self) -> Option<String> {
+        self.local.stall()
+    }
+
     async fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.alarms.list(&self.local).await
     }

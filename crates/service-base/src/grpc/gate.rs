@@ -20,12 +20,13 @@ use crate::{auth::Caller, listener::Peer};
 const OWN_SERVICES: &str = "/coracle.";
 
 /// Calls that describe only the node, and that trusted clients may make while its user table is incomplete.
-const STATUS_CALLS: [&str; 7] = [
+const STATUS_CALLS: [&str; 8] = [
     "/coracle.v1.Cluster/Status",
     "/coracle.v1.Cluster/Members",
     "/coracle.v1.Inspection/Inspect",
     "/coracle.v1.Diagnostics/Diagnose",
     "/coracle.v1.Monitoring/Measure",
+    "/coracle.v1.Problems/ListProblems",
     "/coracle.v1.Upgrades/GetUpgradeStatus",
     "/coracle.v1.Maintenance/LogEnd",
 ];

@@ -12,6 +12,7 @@ use coracle::client::pb::{
     maintenance_server::{self, MaintenanceServer},
     metadata_server::{self, MetadataServer},
     monitoring_server::{self, MonitoringServer},
+    problems_server::{self, ProblemsServer},
     space_server::{self, SpaceServer},
     stale_backup_server::{self, StaleBackupServer},
     store_server::{self, StoreServer},
@@ -66,7 +67,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 15] = [
+pub(super) static ROUTES: [Route; 16] = [
     Route {
         streams: &["Pipeline", "Watch", "WatchMany"],
         needs_leader: true,
@@ -101,6 +102,7 @@ pub(super) static ROUTES: [Route; 15] = [
             serve!(DiagnosticsServer, |api| api.cluster.clone()),
         )
     },
+    Route::new(problems_server::SERVICE_NAME, Right::User, serve!(ProblemsServer, |api| api.cluster.clone())),
     Route::new(upgrades_server::SERVICE_NAME, Right::User, serve!(UpgradesServer, |api| api.cluster.clone())),
     Route::new(monitoring_server::SERVICE_NAME, Right::User, serve!(MonitoringServer, |api| api.cluster.clone())),
     Route {

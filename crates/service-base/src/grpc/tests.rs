@@ -61,7 +61,11 @@ impl NodeControl for FakeNode {
         pb::NodeDetails::default()
     }
 
-    fn diagnose(&self) -> pb::Diagnosis {
+    fn problems(&self) -> pb::ProblemList {
+        pb::ProblemList::default()
+    }
+
+    fn timing(&self) -> pb::Diagnosis {
         pb::Diagnosis::default()
     }
 

@@ -90,12 +90,25 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
         let text = "this node has lost writes that it acknowledged".to_owned();
         problems.push(Problem { text, step: "Replace the node:", commands: known.replace() });
     }
+    if let Some(reason) = node.withdrawal()? {
+        let backup = format!("coracle backup withdrawn.backup --from {}", quote(&path.display().to_string()));
+        problems.push(Problem {
+            text: format!("this node serves only backups: {reason}"),
+            step: "It may have writes that the others lack. Back it up, and then replace it:",
+            commands: [vec![backup], known.replace()].concat(),
+        });
+    }
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {
             text: format!("low disk space: only {} free", ByteSize(free)),
             step: "Free some space. To find the largest files:",
             commands: vec![format!("du -a {} | sort -n | tail", quote(&path.display().to_string()))],
         });
+    }
+    if openable.url != url && !problems.is_empty() {
+        out::message(
+            "The directory is read-only. Remount it, or copy it to a healthy disk, before you follow these steps.",
+        );
     }
     let data = data.as_ref().ok().and_then(|contents| contents.key_values.as_ref());
     out::result(cluster, json(&node, data, free, &problems), text(&node, data, free, &problems))?;

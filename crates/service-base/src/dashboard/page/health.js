@@ -1,9 +1,16 @@
-// Decides whether the cluster can survive another failure, and what the operator should do.
+// Turns the nodes' diagnoses into one verdict, with advice for the operator.
 
 import { formatBytes, formatCount, formatDate, formatDuration } from "./dom.js";
 
 /**
  * @typedef {"good" | "warning" | "danger" | "unknown"} Level
+ *
+ * @typedef {object} Problem An item in a node's diagnosis.
+ * @property {string} kind
+ * @property {"warning" | "critical"} severity
+ * @property {string | null} member The other member that it concerns.
+ * @property {string} cause
+ * @property {string} next_step
  *
  * @typedef {object} Node A node's last report, whose fields are missing or null if unknown.
  * @property {string} id
@@ -13,8 +20,10 @@ import { formatBytes, formatCount, formatDate, formatDuration } from "./dom.js";
  * @property {{ role?: string, state?: string, connected?: boolean }} member The node as the leader, or else this node, sees it.
  * @property {string} [role]
  * @property {string} [leader]
- * @property {string} [problem]
- * @property {string} [not_ready]
+ * @property {Problem[]} [problems]
+ * @property {number} [voters]
+ * @property {number} [healthy_voters]
+ * @property {number} [failures_tolerated]
  * @property {number} [keys]
  * @property {number} [data_bytes]
  * @property {number} [quota_bytes]
@@ -35,7 +44,7 @@ import { formatBytes, formatCount, formatDate, formatDuration } from "./dom.js";
  * @typedef {object} Advice
  * @property {Level} level
  * @property {string} problem
- * @property {string} action Has commands in backticks, so it must contain no text from the cluster other than IDs.
+ * @property {string} action Has commands in backticks, so it must contain no names or keys.
  *
  * @typedef {{ level: Level, title: string, consequence: string, summary?: string, advice: Advice[] }} Verdict
  * @typedef {{ level: Level, title: string, value: string, detail: string, share?: number, advice?: Advice }} Vital
@@ -49,6 +58,9 @@ const [QUOTA_WARNING, DISK_WARNING, SHARE_DANGER] = [0.8, 0.9, 0.95];
 const [EXPIRY_WARNING, EXPIRY_DANGER] = [21 * DAY, 3 * DAY];
 const BACKUP_AGE_WARNING = 26 * 3600;
 
+/** Kinds of problems for which a tile gives the advice. */
+const ON_TILES = ["certificate", "quota", "disk-reserve"];
+
 const list = new Intl.ListFormat("en");
 /** @param {Node[]} nodes */
 const subject = (nodes) => `${list.format(nodes.map(({ label }) => label))} ${nodes.length === 1 ? "is" : "are"}`;
@@ -58,26 +70,34 @@ const isVoter = ({ member }) => ["voter", "retiring", "demoting"].includes(membe
 const isReplicating = ({ member }) => member.state === "leading" || member.state === "replicating";
 /** A member may work without reporting, such as an embedded node that serves no ports. @param {Node} node */
 const isDown = (node) => !node.isUp && !(node.role === undefined && (node.member.state ? isReplicating(node) : node.member.connected));
-/** @param {Node} node */
-const isHealthy = (node) => isReplicating(node) && !isDown(node) && !node.not_ready && (!node.problem || node.disk_low);
+/** @param {Problem} problem */
+const isCritical = ({ severity }) => severity === "critical";
 
 /** @type {(level: Level, problem: string, action: string) => Advice} */
 const advise = (level, problem, action) => ({ level, problem, action });
 /** @type {(isWarning: boolean, isDanger: boolean) => Level} */
 const levelOf = (isWarning, isDanger) => (isDanger ? "danger" : isWarning ? "warning" : "good");
 
-/** Returns advice on an unhealthy member. @param {Node} node */
-function repairOf(node) {
-  const { id, label, member, problem, not_ready: notReady } = node;
-  if (isDown(node)) {
-    const replace = `If its data is lost, run \`coracle leave ${id}\` and start an empty node with \`--join\`.`;
-    return advise("warning", `${label} is unreachable`, `Restart it, or check its host and network. ${replace}`);
+/**
+ * Returns the advice in the nodes' diagnoses, critical problems first. A node's own report replaces the others' reports
+ * about it, unless it only warns.
+ * @param {Node[]} nodes @param {(problem: Problem) => boolean} isWanted @returns {Advice[]}
+ */
+function adviceOf(nodes, isWanted) {
+  const reports = nodes.filter(({ isUp }) => isUp).flatMap((node) => (node.problems ?? []).map((problem) => ({ node, problem })));
+  const shown = reports.filter(({ problem }) => isWanted(problem) && !ON_TILES.includes(problem.kind));
+  const hasOwnReport = (/** @type {Problem} */ { kind, member }) =>
+    shown.some(({ node, problem }) => node.id === member && !problem.member && (isCritical(problem) || kind === "member-impaired"));
+  /** @type {Map<string, Advice>} */
+  const advice = new Map();
+  for (const { node, problem } of shown.sort((a, b) => Number(isCritical(b.problem)) - Number(isCritical(a.problem)))) {
+    const { kind, member, cause, next_step: step } = problem;
+    const isShared = member || kind === "commit-stalled";
+    const key = isShared ? `${kind} ${member}` : `${node.id} ${cause}`;
+    const text = isShared ? cause : `${node.label}: ${cause}`;
+    if (!advice.has(key) && !hasOwnReport(problem)) advice.set(key, advise(isCritical(problem) ? "danger" : "warning", text, step));
   }
-  if (member.state === "installing") return advise("warning", `${label} is installing a snapshot`, "Wait for it to catch up before you restart another node.");
-  if (member.state === "silent" && !problem) {
-    return advise("warning", `${label} is cut off from the leader`, "It is running, so check the network, firewall and certificates between the two.");
-  }
-  return advise("warning", `${label}: ${problem ?? notReady ?? "catching up"}`, "If this persists, check the node's disk and log. Keep the other nodes running.");
+  return [...advice.values()];
 }
 
 /** @param {Node[]} voters @param {number} quorum @returns {Verdict} */
@@ -86,7 +106,7 @@ function outageOf(voters, quorum) {
   const missing = quorum - (voters.length - down.length);
   const consequence = "Writes and linearizable reads are unavailable.";
   const summary = `${voters.length - down.length} of ${formatCount(voters.length, "voter")} reachable, ${quorum} needed.`;
-  const faults = voters.filter((node) => node.isUp && node.problem).map(repairOf);
+  const faults = adviceOf(voters, ({ kind, member }) => !member && kind !== "no-leader");
   if (missing <= 0) {
     const action = "Elections normally finish within seconds. If this persists, check the network and certificates between the voters, and their disks.";
     return { level: "danger", title: "No leader", consequence, summary, advice: [...faults, advise("danger", "Waiting for an election", action)] };
@@ -102,18 +122,24 @@ function availabilityOf({ leader, nodes }) {
   const voters = nodes.filter(isVoter);
   const quorum = Math.floor(voters.length / 2) + 1;
   if (!leader || voters.filter((node) => !isDown(node)).length < quorum) return outageOf(voters, quorum);
-  const healthy = voters.filter(isHealthy).length;
-  const name = nodes.find(({ id }) => id === leader.id)?.label;
-  const summary = `${healthy} of ${formatCount(voters.length, "voter")} healthy, ${quorum} needed. ${name} is the leader in term ${leader.term}.`;
-  const advice = nodes.filter((node) => node.member.role && !isHealthy(node)).map(repairOf);
-  const spare = healthy - quorum;
-  if (spare < 0) return { level: "danger", title: "Degraded", consequence: "Too few voters are healthy, so requests may fail.", summary, advice };
+  const leading = nodes.find(({ id }) => id === leader.id);
+  // Two followers that cannot reach each other could elect no leader, which only they can tell.
+  const counts = nodes.filter((node) => node === leading || (node.isUp && node.voters && !node.problems?.some(isCritical)));
+  const healthy = Math.min(...counts.map((node) => node.healthy_voters ?? 0));
+  const spare = Math.min(...counts.map((node) => node.failures_tolerated ?? 0));
+  const summary = `${healthy} of ${formatCount(voters.length, "voter")} healthy, ${quorum} needed. ${leading?.label} is the leader in term ${leader.term}.`;
+  const advice = adviceOf(nodes, () => true);
+  if (leading?.problems?.some(isCritical)) return { level: "danger", title: "Unavailable", consequence: "The leader cannot serve requests.", summary, advice };
+  if (healthy < quorum) return { level: "danger", title: "Degraded", consequence: "Too few voters are healthy, so requests may fail.", summary, advice };
   if (healthy < voters.length) {
     const consequence = `The cluster is available, ${spare > 0 ? `and can survive ${formatCount(spare, "more failure")}` : "but cannot survive another failure"}.`;
     return { level: "warning", title: "Degraded", consequence, summary, advice };
   }
-  if (spare > 0) return { level: "good", title: "Healthy", consequence: `The cluster can survive ${formatCount(spare, "node failure")}.`, summary, advice };
-  advice.push(advise("warning", "Fault tolerance requires three voters", `Start ${formatCount(3 - voters.length, "more node")} with \`--join\`.`));
+  if (spare > 0) {
+    const consequence = `The cluster can survive ${formatCount(spare, "node failure")}.`;
+    return advice.length > 0 ? { level: "warning", title: "Needs attention", consequence, summary, advice } : { level: "good", title: "Healthy", consequence, summary, advice };
+  }
+  if (voters.length < 3) advice.push(advise("warning", "Fault tolerance requires three voters", `Start ${formatCount(3 - voters.length, "more node")} with \`--join\`.`));
   return { level: "warning", title: "No redundancy", consequence: "The cluster is available, but cannot survive a failure.", summary, advice };
 }
 
@@ -128,7 +154,10 @@ function uncertaintyOf({ isConnected, isLoading, leader, nodes }) {
   if (!isConnected) return unknown("Connection lost", "Reconnecting. The data below is out of date.");
   if (leader) return undefined;
   const reporting = nodes.filter(({ isUp }) => isUp);
-  if (reporting.length > 0 && reporting.every(({ role }) => role === "removed" || role === "joining")) return unknown("Unknown", "This node is not a cluster member.");
+  if (reporting.length > 0 && reporting.every(({ role }) => role === "removed" || role === "joining")) {
+    const verdict = unknown("Unknown", "This node is not a cluster member.");
+    return { ...verdict, advice: [...adviceOf(reporting, isCritical), ...verdict.advice] };
+  }
   const hasMuteLeader = nodes.some((node) => !node.isUp && !isDown(node) && reporting.some((other) => other.leader === node.id));
   return hasMuteLeader ? unknown("Unknown", "The leader does not report its state.") : undefined;
 }

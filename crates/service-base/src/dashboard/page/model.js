@@ -9,8 +9,6 @@ const EVENTS_MAX = 100;
 const UPDATE_INTERVAL = 250;
 /** Time before the next attempt if the node rejects the stream. */
 const RETRY_AFTER = 3000;
-/** Time for which a problem is shown after its last report. A slow disk reports one with each write. */
-const PROBLEM_SHOWN_FOR = 2500;
 /** Number of `--series` colours in the style sheet. */
 const COLORS = 9;
 
@@ -145,9 +143,7 @@ function put(state, isDirect, at) {
   const known = states.get(state.id);
   // A node's own report is newer than what another one has been told.
   if (!isDirect && known?.isDirect && now - known.arrived < SILENT_AFTER) return;
-  const problemAt = state.problem ? now : known?.problemAt;
-  const problem = state.problem ?? (now - problemAt < PROBLEM_SHOWN_FOR ? known.problem : null);
-  states.set(state.id, { ...state, problem, problemAt, arrived: now, isDirect });
+  states.set(state.id, { ...state, arrived: now, isDirect });
   if (isDirect) state.members.forEach(({ id, name }) => states.has(id) || setName(id, name, reportedNames));
   setName(state.id, state.name, reportedNames);
   const own = samples.get(state.id) ?? [];

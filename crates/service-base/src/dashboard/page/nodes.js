@@ -48,7 +48,7 @@ function updateCard(card, node, cluster, window) {
   setText(part("role"), node.isUp ? (ROLES[role] ?? role) : "Unreachable");
   const isKnown = node.last !== undefined;
   setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "Last known state" : "No report received");
-  setText(part("problem"), node.isUp ? (node.problem ?? node.not_ready ?? node.warnings?.join(". ") ?? "") : "");
+  setText(part("problem"), node.isUp ? (node.problems.find(({ member }) => !member)?.cause ?? "") : "");
   updateLog(part("log"), node, window);
   const { installing } = progressOf(node, cluster);
   const entries = isKnown ? appliedOf(node) : "";
