@@ -32,9 +32,11 @@ pub(crate) enum Fault {
     Lag,
     CutLinks,
     LosePackets,
+    DropLargePackets,
     ResetConnections,
     Stall,
     SlowThread,
+    HangDisk,
     DiskError,
     FlipBit,
     FillDisk,
@@ -77,7 +79,11 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
         _ => rng.bool(),
     };
     let lags = if shape.profile == Profile::TinyDisks { 8 } else { 0 };
-    FAULTS.into_iter().filter(is_chosen).chain([Transfer]).chain(std::iter::repeat_n(Lag, lags)).collect()
+    let mut faults: Vec<Fault> = FAULTS.into_iter().filter(is_chosen).collect();
+    // These partial failures accompany their nearest relatives.
+    faults.extend(faults.contains(&LosePackets).then_some(DropLargePackets));
+    faults.extend(faults.contains(&Stall).then_some(HangDisk));
+    faults.into_iter().chain([Transfer]).chain(std::iter::repeat_n(Lag, lags)).collect()
 }
 
 pub(crate) struct Faults<'a> {
@@ -164,6 +170,10 @@ impl Faults<'_> {
             }
             Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
             LosePackets => self.change_links(host, true, |link| link.lossy_until = until),
+            DropLargePackets => {
+                self.network.drop_large_packets(if self.rng.bool() { host..=host } else { 1..=nodes }, until)
+            }
+            HangDisk => os::with_disk(host, |disk| disk.hangs_until = until),
             ResetConnections => self.reset_connections(host),
             Stall | SlowThread | ClockJump => self.disturb_process(fault, host, until),
             DiskError => {

@@ -9,6 +9,7 @@ cfg_if::cfg_if! {
         mod child;
         mod clients;
         mod cluster;
+        mod diagnosis;
         mod efficiency;
         mod faults;
         mod network;

@@ -27,6 +27,11 @@ const QUEUE_MAX: Duration = millis(100);
 /// Time after which TCP sends a lost packet again.
 const RETRANSMISSION: Duration = millis(200);
 
+/// Largest packet that crosses a link with a wrong MTU.
+const MTU_BYTES: usize = 1400;
+/// Time after which a sender's kernel closes a connection whose data is not acknowledged.
+const USER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The longest time for which a link keeps its congestion, and the longest delay that this adds.
 const CONGESTION_TIME_MAX: Duration = millis(400);
 const CONGESTION_DELAY_MAX: Duration = millis(80);
@@ -44,6 +49,8 @@ pub(crate) struct Link {
     pub(crate) down_until: Duration,
     /// One in ten packets is lost before this time.
     pub(crate) lossy_until: Duration,
+    /// No large packet arrives before this time.
+    pub(crate) drops_large_until: Duration,
     /// Resets the connections that were opened in this direction.
     pub(crate) reset: Arc<Notify>,
 }
@@ -72,10 +79,20 @@ impl Network {
     pub(crate) fn with_link<T>(&self, hosts: (Host, Host), work: impl FnOnce(&mut Link) -> T) -> T {
         let new = || {
             let rng = &mut *self.rng.lock();
-            let (congestion, free_at, down_until, lossy_until, reset) = Default::default();
+            let (congestion, free_at, down_until, lossy_until, drops_large_until, reset) = Default::default();
             let delay = self.shape.link_delay_max.mul_f64(rng.f64());
             let bits_per_second = self.shape.link_bits_per_second_min << rng.u8(..4);
-            Link { delay, congestion, bits_per_second, free_at, bytes_sent: 0, down_until, lossy_until, reset }
+            Link {
+                delay,
+                congestion,
+                bits_per_second,
+                free_at,
+                bytes_sent: 0,
+                down_until,
+                lossy_until,
+                drops_large_until,
+                reset,
+            }
         };
         work(self.links.lock().entry(hosts).or_insert_with(new))
     }
@@ -127,6 +144,9 @@ impl Network {
         let receive = async move {
             while let Some((arrival, packet)) = in_flight.recv().await {
                 self.arrive(hosts, arrival).await;
+                if packet.len() > MTU_BYTES && !self.retransmit_large(hosts).await {
+                    return;
+                }
                 if packet.is_empty() || to.write_all(&packet).await.is_err() {
                     return;
                 }
@@ -152,6 +172,23 @@ impl Network {
             }
             arrival + link.congestion.0
         })
+    }
+
+    /// Waits until a large packet gets through. Returns false if its connection times out first.
+    async fn retransmit_large(&self, hosts: (Host, Host)) -> bool {
+        let deadline = os::now() + USER_TIMEOUT;
+        let until = self.with_link(hosts, |link| link.drops_large_until);
+        sleep_until(until.min(deadline)).await;
+        until <= deadline
+    }
+
+    /// Makes the links from these nodes to all others drop large packets.
+    pub(crate) fn drop_large_packets(&self, senders: impl IntoIterator<Item = Host>, until: Duration) {
+        for from in senders {
+            for to in (1..=self.shape.nodes).filter(|to| *to != from) {
+                self.with_link((from, to), |link| link.drops_large_until = until);
+            }
+        }
     }
 
     async fn arrive(&self, hosts: (Host, Host), arrival: Duration) {

@@ -20,7 +20,7 @@ use crate::{
     bulk_writes,
     clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, eventually},
     cluster::Cluster,
-    efficiency,
+    diagnosis, efficiency,
     faults::Faults,
     network::Network,
     node::grpc_address,
@@ -90,6 +90,9 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
                 threads.push(scope.spawn(move || trace::in_workload(*name, || workload.run(&mut client))));
             }
         }
+        if shape.is_steady {
+            threads.push(scope.spawn(|| diagnosis::expect_no_problem_until(&clients, pace.end)));
+        }
         or_violation(faults.inject_until(pace.end));
         note("the faults are over");
         while !threads.iter().all(|thread| thread.is_finished()) {
@@ -116,6 +119,15 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         drop((client, workloads));
         check_memory(&clients);
     });
+    supervised(&mut cluster, || diagnosis::expect_recovery(&clients));
+    // Busy seeds are meant to be short.
+    if rng.u8(..if shape.profile == Profile::Busy { 8 } else { 2 }) == 0 {
+        diagnosis::check_long_failure(&mut cluster, &network, &clients, &mut rng)?;
+        supervised(&mut cluster, || {
+            diagnosis::expect_recovery(&clients);
+            check_replicas(&clients);
+        });
+    }
     if shape.workloads.contains(&Name::Restores) {
         restores::restore(&mut cluster, &clients)?;
         supervised(&mut cluster, || check_replicas(&clients));

@@ -32,6 +32,8 @@ pub(crate) struct Disk {
     pub(crate) taken: u64,
     /// Most syncs take much less.
     pub(crate) sync_time_max: Duration,
+    /// No sync completes before this time.
+    pub(crate) hangs_until: Duration,
     /// Limits the rate at which the value log is synced, which slows down the state machine but not the Raft log.
     pub(crate) value_bytes_per_second: Option<u64>,
     /// The number of writes and syncs before one fails.
@@ -94,6 +96,7 @@ impl Disk {
             capacity,
             taken,
             sync_time_max,
+            hangs_until: Duration::ZERO,
             value_bytes_per_second: None,
             failure_after,
             is_damaged,

@@ -417,7 +417,8 @@ unsafe fn sync(fd: RawFd) -> io::Result<c_int> {
     // SAFETY: as for `on_disk`.
     unsafe {
         let Some((syncing, time)) = on_disk(fd, Disk::begin_sync)? else { return Ok(0) };
-        scheduler::pause(time);
+        let hangs_until = on_disk(fd, |disk, _| Ok(disk.hangs_until))?.unwrap_or_default();
+        scheduler::pause(time + hangs_until.saturating_sub(super::now()));
         on_disk(fd, |disk, _| disk.end_sync(syncing)).map(|_| 0)
     }
 }
