@@ -63,6 +63,15 @@ impl Network {
         }
     }
 
+    /// Stalls each of a process's connections at its first large packet, as a wrong MTU does.
+    pub fn drop_large_packets(&self, process: u32) {
+        for proxy in self.proxies.lock().iter() {
+            proxy.hold(move |packet| {
+                packet.is_request && packet.bytes.len() > 1400 && packet.connection.is_from(process)
+            });
+        }
+    }
+
     /// Ends the isolation, and delivers the messages that were held back.
     pub fn heal(&self) {
         self.proxies.lock().iter().for_each(Proxy::release);

@@ -32,6 +32,7 @@ mod membership;
 mod monitoring;
 mod next_steps;
 mod other_languages;
+mod partial_failures;
 mod power_cut;
 mod power_cut_load;
 mod presence;
