@@ -246,7 +246,7 @@ impl Server {
     }
 }
 
-/// Thread that renews the hold on the fence. It exits when this value is dropped.
+/// Thread that renews the hold on the fence, and rechecks the server's settings. It exits when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct RenewalThread {
     _alive: mpsc::Sender<()>,
@@ -262,8 +262,11 @@ impl RenewalThread {
                 let Some(server) = server.upgrade().filter(|server| server.check_open().is_ok()) else { return };
                 let renewed = server.connection().and_then(|mut connection| {
                     server.renew(&mut connection)?;
-                    server.put_back(connection);
-                    Ok(())
+                    let checked = server.check_guarantees(&mut connection);
+                    if !matches!(checked, Err(RequestError::Disconnected(_))) {
+                        server.put_back(connection);
+                    }
+                    checked
                 });
                 match renewed {
                     Ok(()) => {}
@@ -271,6 +274,11 @@ impl RenewalThread {
                     Err(RequestError::Fatal(error @ (StorageError::Stopped(_) | StorageError::Lost { .. }))) => {
                         tracing::error!(place = server.place, %error, "lost the namespace lock; the store has stopped");
                         server.record_loss(&error);
+                        server.stop_with(error);
+                    }
+                    // Requests on the other connections would go on without noticing.
+                    Err(RequestError::Fatal(error @ StorageError::Invalid(_))) => {
+                        tracing::error!(place = server.place, %error, "the Redis server is unsafe; the store has stopped");
                         server.stop_with(error);
                     }
                     // The next request gets the same error and reports it.

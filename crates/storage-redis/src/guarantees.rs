@@ -1,4 +1,4 @@
-//! The server's durability guarantees. They are rechecked on every connection, because settings can change.
+//! The server's durability guarantees. They are rechecked on every connection and renewal, because settings can change.
 
 use coracle_storage::{Durability, StorageError};
 use redis::Value;
@@ -11,7 +11,7 @@ use crate::{
     settings::Settings,
 };
 
-/// The server's guarantees as of the last connection.
+/// The server's guarantees as of the last check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Guarantees {
     /// Failures that an acknowledged write survives.
@@ -111,7 +111,7 @@ impl Server {
         ))
     }
 
-    /// Logs changes since the last connection.
+    /// Logs changes since the last check.
     fn report(&self, before: &Guarantees, guarantees: &Guarantees, is_open: bool, reason: Option<String>) {
         let place = &self.place;
         if before == guarantees {

@@ -17,7 +17,7 @@
 //! # Durability
 //!
 //! [`durability`](coracle_storage::Store::durability) reports which failures an acknowledged write survives. This
-//! depends on the server's settings, which the store checks on every new connection:
+//! depends on the server's settings, which the store checks every second and on every new connection:
 //!
 //! - With `appendonly yes`, `appendfsync always` and `no-appendfsync-on-rewrite no`, writes survive a power loss.
 //! - Redis before 6.2 replies `OK` even after a failed sync, so writes survive only a crash of this process.
@@ -56,7 +56,7 @@
 //!
 //! - Only this process knows which writes were acknowledged. If both the process and the server go down, and the server
 //!   comes back with fewer writes, the loss is not detected.
-//! - Settings changes are noticed only on the next connection.
+//! - Weaker settings take up to a second to be noticed, and writes in that time have only their durability.
 //! - The server does not expose its command-line arguments or which settings were changed. Redis before 7 does not even
 //!   show whether any were changed.
 //! - Redis replication is asynchronous, so a replica promoted to master may lack acknowledged writes.

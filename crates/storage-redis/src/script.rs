@@ -84,13 +84,13 @@ redis.call('HDEL', KEYS[1], 'token')
 return {'done'}
 ";
 
-/// Records that the server lost acknowledged writes, which the next process could not otherwise know. Nothing is
-/// recorded in an empty namespace, because a node that opens it is a new node.
+/// Records that the server lost acknowledged writes, which the next process could not otherwise know. It would
+/// take an emptied namespace for a new one, and might start a new cluster there.
 ///
 /// KEYS: owner. ARGV: epoch, description of the lost writes.
 const RECORD_LOSS: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
-if not epoch or tonumber(epoch) > tonumber(ARGV[1]) then return {'fenced', epoch or ''} end
+if epoch and tonumber(epoch) > tonumber(ARGV[1]) then return {'fenced', epoch} end
 redis.call('HSETNX', KEYS[1], 'lost', ARGV[2])
 return {'done'}
 ";

@@ -4,7 +4,7 @@ use std::{collections::HashMap, fmt};
 
 use coracle_storage::Durability;
 
-/// The settings that are read on every connection.
+/// The settings that can lose data.
 pub(crate) const NAMES: [&str; 6] =
     ["appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy", "save"];
 

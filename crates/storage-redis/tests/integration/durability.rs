@@ -231,18 +231,27 @@ fn weak_durability_is_rejected_or_reported() {
 }
 
 #[test]
-fn settings_are_checked_at_each_connection() {
+fn store_stops_when_its_settings_become_unsafe() {
+    require!(has_redis());
+    for (name, value) in [("appendonly", "no"), ("appendfsync", "everysec"), ("maxmemory-policy", "allkeys-lru")] {
+        let server = Server::with(&["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb"]);
+        let store = server.open("n1");
+        write(&store, 1);
+        server.ask(&["CONFIG", "SET", name, value]);
+        wait_until("the store stops", || store.identity().is_err());
+        assert_stopped(store.log().write(&[append(2)]), name);
+    }
+}
+
+#[test]
+fn allowed_weaker_settings_lower_the_reported_durability() {
     require!(has_redis());
     let server = Server::start();
-    let store = server.open("n1");
-    server.ask(&["CONFIG", "SET", "appendfsync", "everysec"]);
+    let store = RedisStore::open(&server.url("n1"), weaker()).unwrap();
+    assert_eq!(store.durability(), Durability::PowerLoss);
+    server.ask(&["CONFIG", "SET", "appendonly", "no"]);
+    wait_until("the durability is lower", || store.durability() == Durability::Volatile);
     write(&store, 1);
-    server.ask(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]);
-    match store.log().write(&[append(2)]) {
-        Err(StorageError::Invalid(text)) => assert!(text.contains("everysec"), "{text}"),
-        other => panic!("{other:?}"),
-    }
-    assert_stopped(store.log().write(&[append(2)]), "everysec");
 }
 
 #[test]

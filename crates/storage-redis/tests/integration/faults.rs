@@ -95,12 +95,15 @@ fn c18_server_restored_from_before_open_is_rejected() {
 #[test]
 fn c18_emptied_server_is_rejected() {
     require!(has_redis());
-    let server = Server::start();
     let check = |request: fn(&RedisStore) -> Result<(), StorageError>| {
+        let server = Server::start();
         let store = server.open("n1");
         // The connections of the store stay open.
         server.ask(&["FLUSHALL"]);
         assert_lost(request(&store));
+        drop(store);
+        assert_lost(RedisStore::open(&server.url("n1"), options()));
+        write(&RedisStore::open(&server.url("n1"), weaker()).unwrap(), 1);
     };
     check(|store| store.log().write(&[append(1)]));
     check(|store| store.log().read(GROUP, Index(1), Index(1), 100).map(drop));
