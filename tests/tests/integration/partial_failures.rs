@@ -37,7 +37,7 @@ struct Injected {
     _guard: Box<dyn Any>,
 }
 
-const ROWS: [Row; 11] = [
+const ROWS: [Row; 12] = [
     Row {
         name: "none",
         inject: |_, _| at(0),
@@ -45,6 +45,28 @@ const ROWS: [Row; 11] = [
         status: "3 of 3 voters healthy; the cluster can survive 1 more failure",
         readiness: "ok",
         dashboard: ("Healthy", "can survive 1 node failure"),
+    },
+    Row {
+        name: "unreachable-joiner",
+        inject: |cluster, _| {
+            let bound = format!("127.0.0.1:{}", ports::free());
+            let joiner = cluster.add(&["--join", &cluster.addresses(&[0]), "--bind", &bound, PORTS[0], PORTS[1]]);
+            start(cluster, &[joiner]);
+            cluster.nodes[joiner].wait_for_log("no firewall blocks the peer port");
+            at(joiner)
+        },
+        health: (0, "Check that the members can reach"),
+        status: "Check that the members can reach",
+        readiness: "waiting for the cluster that accepted it",
+        dashboard: ("Unknown", "Check that the members can reach"),
+    },
+    Row {
+        name: "dead-name-server",
+        inject: hang_lookups_and_kill_leader,
+        health: (0, "2 of 3 voters healthy; the cluster cannot survive another failure"),
+        status: "is unreachable. Check the network",
+        readiness: "ok",
+        dashboard: ("Degraded", "is unreachable"),
     },
     Row {
         name: "stalled-log",
@@ -136,20 +158,6 @@ const ROWS: [Row; 11] = [
         readiness: "ok",
         dashboard: ("No redundancy", "members of another cluster"),
     },
-    Row {
-        name: "unreachable-joiner",
-        inject: |cluster, _| {
-            let bound = format!("127.0.0.1:{}", ports::free());
-            let joiner = cluster.add(&["--join", &cluster.addresses(&[0]), "--bind", &bound, PORTS[0], PORTS[1]]);
-            start(cluster, &[joiner]);
-            cluster.nodes[joiner].wait_for_log("no firewall blocks the peer port");
-            at(joiner)
-        },
-        health: (69, "cannot serve reads"),
-        status: "Check that the members can reach",
-        readiness: "waiting for the cluster that accepted it",
-        dashboard: ("Unknown", "Check that the members can reach"),
-    },
 ];
 
 fn at(node: usize) -> Option<Injected> {
@@ -159,6 +167,39 @@ fn at(node: usize) -> Option<Injected> {
 fn start(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.nodes[*node].start());
     nodes.iter().for_each(|node| cluster.nodes[*node].expect_ready());
+}
+
+/// Replaces the cluster with one that uses host names, whose lookups then block on a pipe in place of `/etc/hosts`.
+fn hang_lookups_and_kill_leader(cluster: &mut Cluster, _: &Network) -> Option<Injected> {
+    let folder = tempfile::tempdir().unwrap();
+    let [switch, pipe, script] = ["nsswitch.conf", "pipe", "coracle.sh"].map(|name| folder.path().join(name));
+    fs::write(&switch, "hosts: files\n").unwrap();
+    tools::run("mkfifo", [&pipe]).unwrap();
+    let mount = format!("mount --bind {} /etc/nsswitch.conf", switch.display());
+    let command = format!("unshare --map-root-user --mount sh -c '{mount} && exec \"$0\" \"$@\"'");
+    tools::run("sh", ["-c", &format!("{command} true")]).inspect_err(|missing| skip("namespaces", missing)).ok()?;
+    super::clock::create_script(&script, &command);
+    *cluster = Cluster::configured(3, &["--insecure", PORTS[0], PORTS[1]], |nodes| {
+        nodes.iter_mut().for_each(|node| node.set_host("localhost"));
+        let peers: Vec<String> = nodes.iter().map(|node| node.address()).collect();
+        for node in nodes {
+            node.peers.clone_from(&peers);
+            node.program = Some(script.clone());
+            node.timeouts = &[];
+        }
+    });
+    let leader = cluster.leader();
+    let followers = cluster.others(leader);
+    for follower in &followers {
+        let enter =
+            format!("nsenter --target {} --user --mount --preserve-credentials", cluster.nodes[*follower].pid());
+        tools::run("sh", ["-c", &format!("{enter} mount --bind {} /etc/hosts", pipe.display())]).unwrap();
+    }
+    cluster.nodes[leader].kill();
+    cluster.cli(&["put", "key", "value", "--timeout", "60s"]).expect(0);
+    let successor = cluster.leader_among(&followers);
+    cluster.nodes[successor].wait_for_log("DNS lookup for localhost failed");
+    Some(Injected { node: successor, _guard: Box::new(folder) })
 }
 
 /// Restarts a node with its standard error on a pipe that nobody reads, and makes it log more than that holds.
