@@ -319,7 +319,7 @@ mod tests {
         node.start().unwrap();
         let Err(StartError::Other(error)) = node.wait_until_ready() else { panic!("expected the process to fail") };
         let text = error.to_string();
-        assert!(text.contains("before node 1 is ready") && text.contains("serve"), "{text}");
+        assert!(text.contains("waiting for node 1 to become ready") && text.contains("serve"), "{text}");
         fs::remove_dir_all(folder).unwrap();
     }
 }

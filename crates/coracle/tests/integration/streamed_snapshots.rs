@@ -178,7 +178,8 @@ async fn c08_node_joins_without_snapshot_files_and_uses_the_value_log() {
     assert_eq!(folders.each_ref().map(|folder| directory_bytes(&folder.path().join("snapshots"))), [0; 2]);
     assert!(directory_bytes(&folders[1].path().join("state.redb.values")) >= 3_000_000);
 
-    // A requested file stays until the log no longer continues it.
+    // A requested file stays until the log no longer continues it, which the promotion's entries could cause.
+    first.wait_until_voter(second.id(), Duration::from_secs(60)).await.unwrap();
     first.snapshot().await.unwrap();
     let stored_bytes = || directory_bytes(&folders[0].path().join("snapshots"));
     assert!(stored_bytes() >= 3_000_000);

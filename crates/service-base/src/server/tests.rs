@@ -65,7 +65,7 @@ async fn drained_server_answers_health_checks_while_its_node_stops() {
     server.drain().await;
     node.shutdown().await;
     let ready = exchange(server.address(Port::Http), "GET /health/ready HTTP/1.0\r\n\r\n").await;
-    assert!(ready.starts_with("HTTP/1.0 503") && ready.contains("shutting down"), "{ready}");
+    assert!(ready.starts_with("HTTP/1.0 503") && ready.contains("was shut down"), "{ready}");
 }
 
 #[tokio::test]

@@ -118,9 +118,8 @@ impl Disk for FileSystem {
     }
 }
 
-/// Measures a file's volume, unless the file was deleted. The engine then has room for no new file,
-/// but keeps running on
-/// its open ones, which may hold the only copy of the data (C36).
+/// Measures a file's volume, unless the file was deleted. The engine then has room for no new file, but keeps running
+/// on its open ones, which may hold the only copy of the data (C36).
 fn volume(path: &Path) -> Result<Option<files::DiskSpace>> {
     match files::disk_space(path) {
         Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
