@@ -58,7 +58,8 @@ const ROWS: [Row; 12] = [
         health: (0, "Check that the members can reach"),
         status: "Check that the members can reach",
         readiness: "waiting for the cluster that accepted it",
-        dashboard: ("Unknown", "Check that the members can reach"),
+        // This node cannot tell yet who may see its dashboard.
+        dashboard: ("unavailable", "has not caught up with its cluster"),
     },
     Row {
         name: "dead-name-server",
@@ -344,8 +345,9 @@ fn c36_c37_every_check_names_each_partial_failure() {
         browser.open(&format!("http://{address}/"));
         let (verdict, advice) = row.dashboard;
         expect("the dashboard", row, advice, || {
-            let text =
-                |id| browser.evaluate(&format!("return document.getElementById('{id}').textContent")).to_string();
+            // An error page has only a body.
+            let element = |id| format!("(document.getElementById('{id}') ?? document.body)");
+            let text = |id| browser.evaluate(&format!("return {}.textContent", element(id))).to_string();
             if text("verdict").contains(verdict) { text("health") } else { text("verdict") }
         });
         browser.screenshot(&screenshots.join(format!("failure-{}.png", row.name)));
