@@ -194,17 +194,36 @@ impl Space {
 }
 
 /// Implements redb's storage backend on a file.
+///
+/// redb syncs a file that it has grown while it holds a lock that every new read needs. That sync only has to precede
+/// the next header write, so it is postponed until then.
 pub(crate) struct Device {
     file: Arc<dyn DataFile>,
     backing: Arc<Backing>,
     /// File path, for error messages.
     place: String,
     space: Arc<Space>,
+    /// Whether the last change has grown the file.
+    has_just_grown: AtomicBool,
+    is_sync_postponed: AtomicBool,
 }
 
 impl Device {
     pub(crate) fn new(backing: Arc<Backing>, place: &str, space: Arc<Space>) -> Device {
-        Device { file: backing.pages(), backing, place: place.to_owned(), space }
+        Device {
+            file: backing.pages(),
+            backing,
+            place: place.to_owned(),
+            space,
+            has_just_grown: AtomicBool::new(false),
+            is_sync_postponed: AtomicBool::new(false),
+        }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.change(PAGE as u64, || self.file.write_pending())?;
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("sync {}: {error}", self.place));
+        self.file.sync().map_err(named)
     }
 
     /// Runs a write, and retries it until there is space.
@@ -239,18 +258,23 @@ impl StorageBackend for Device {
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.has_just_grown.store(len > self.file.len()?, Ordering::SeqCst);
         self.change(len, || self.file.set_len(len))?;
         self.space.len.store(len, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        self.change(PAGE as u64, || self.file.write_pending())?;
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("sync {}: {error}", self.place));
-        Ok(self.file.sync().map_err(named)?)
+        let is_postponed = self.has_just_grown.swap(false, Ordering::SeqCst);
+        self.is_sync_postponed.store(is_postponed, Ordering::SeqCst);
+        if is_postponed { Ok(()) } else { Ok(self.sync()?) }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        self.has_just_grown.store(false, Ordering::SeqCst);
+        if offset == 0 && self.is_sync_postponed.swap(false, Ordering::SeqCst) {
+            self.sync()?;
+        }
         Ok(self.change(data.len() as u64, || self.file.write_at(data, offset))?)
     }
 

@@ -68,6 +68,8 @@ pub(super) struct State {
     pub(super) full_segments: bool,
     /// Whether syncs fail for all files but the database.
     pub(super) failing_segments: bool,
+    /// Runs at the start of each sync, which lasts until it returns.
+    pub(super) during_sync: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -277,6 +279,8 @@ impl DataFile for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        let during_sync = self.disk.lock().during_sync.clone();
+        during_sync.inspect(|run| run());
         let mut state = self.disk.lock();
         if state.failing_segments && state.names[Path::new(PATH)] != self.number {
             return Err(io::Error::other("a test"));

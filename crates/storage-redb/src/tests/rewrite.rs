@@ -3,7 +3,11 @@
 use std::{
     fs,
     path::Path,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
     thread,
 };
 
@@ -11,7 +15,7 @@ use coracle_core::{GroupId, Index};
 use coracle_storage::{KvEngine, KvOp, KvStore, ScanRange, StorageError};
 use coracle_wait::wait_until;
 
-use super::{GROUP, disk::SimDisk, new_engine, put};
+use super::{GROUP, TIME_MAX, disk::SimDisk, new_engine, put};
 use crate::{RedbEngine, RedbOptions, database::Mode, engine::rewrite::Rewrite, file::checksums::PAGE};
 
 const VALUE_BYTES: usize = 60_000;
@@ -34,6 +38,29 @@ fn count(kv: &dyn KvStore) -> usize {
 
 fn len(path: &Path) -> u64 {
     fs::metadata(path).unwrap().len()
+}
+
+#[test]
+fn read_does_not_wait_for_the_sync_of_a_growing_file() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Plain, 1 << 20).unwrap();
+    let len_before = disk.lock().database().len();
+    let has_waited = Arc::new(AtomicBool::new(false));
+    let read = {
+        let engine = Arc::downgrade(&engine);
+        let has_waited = has_waited.clone();
+        move || {
+            let (done, result) = mpsc::channel();
+            let engine = engine.clone();
+            thread::spawn(move || done.send(engine.upgrade().map(|engine| engine.shared.database.view().is_ok())));
+            has_waited.fetch_or(result.recv_timeout(TIME_MAX / 3) != Ok(Some(true)), Ordering::SeqCst);
+        }
+    };
+    disk.lock().during_sync = Some(Arc::new(read));
+    fill(&kv, 0..(len_before / VALUE_BYTES) as u64 + 1, 1);
+    disk.lock().during_sync = None;
+    assert!(disk.lock().database().len() > len_before);
+    assert!(!has_waited.load(Ordering::SeqCst));
 }
 
 #[test]

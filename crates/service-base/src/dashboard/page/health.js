@@ -145,7 +145,7 @@ function availabilityOf({ leader, nodes }) {
 
 /** Returns the verdict if this node cannot tell the cluster's health. @param {Cluster} cluster @returns {Verdict | undefined} */
 function uncertaintyOf({ isConnected, isLoading, leader, nodes }) {
-  if (isLoading || nodes.length === 0) return { level: "unknown", title: "Checking…", consequence: "Waiting for the members to report.", advice: [] };
+  if (isLoading || (isConnected && nodes.length === 0)) return { level: "unknown", title: "Checking…", consequence: "Waiting for the members to report.", advice: [] };
   /** @type {(title: string, consequence: string) => Verdict} */
   const unknown = (title, consequence) => {
     const advice = advise("unknown", "The cluster may still be available", "Open another node's dashboard, or run `coracle health`.");
