@@ -22,6 +22,10 @@ use crate::{
 
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Clients' reads wait for the round that a linearizable check has started (C12). After a check, the next ones are
+/// therefore stale reads for this many times its duration, up to a limit.
+const READ_PAUSE_FACTOR: u32 = 100;
+const READ_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Number of recent pings per member. The fastest one counts, because the others include queueing delay.
 const PINGS_MAX: usize = 5;
 /// Age of the commit index that a node has to approach. An older index keeps followers ready during a burst of writes.
@@ -33,6 +37,8 @@ pub(crate) struct Checks {
     pub(super) members: BTreeMap<NodeId, MemberCheck>,
     /// The leader's commit index in each recent second, starting with the oldest.
     commits: VecDeque<(Instant, Index)>,
+    /// The earliest time for the next linearizable read.
+    read_at: Option<Instant>,
 }
 
 impl Checks {
@@ -97,13 +103,21 @@ impl Node {
     async fn check_read(&self) {
         // A linearizable read would keep the group from hibernating. A stale one still passes through the event loop
         // and the state machine's queue.
-        let consistency = if self.shared.may_hibernate { Consistency::Stale } else { Consistency::Linearizable };
+        let is_due =
+            !self.shared.may_hibernate && self.shared.checks.lock().read_at.is_none_or(|at| at <= Instant::now());
+        let consistency = if is_due { Consistency::Linearizable } else { Consistency::Stale };
         let mut error = "no response".to_owned();
         let reading = async {
             // Otherwise, another problem explains why reads fail.
             while self.is_running() && self.raft_status().leader.is_some() && !self.raft_status().is_state_behind {
                 let request = RequestId(self.next_request().0 | BARRIER | CHECK);
+                let began = Instant::now();
                 match self.submit_as(request, Input::Query { request, query: Bytes::new(), consistency }).await {
+                    Ok(_) if is_due => {
+                        let pause = (began.elapsed() * READ_PAUSE_FACTOR).min(READ_PAUSE_MAX);
+                        self.shared.checks.lock().read_at = Some(began + pause);
+                        return;
+                    }
                     Ok(_) => return,
                     Err(rejection) => error = rejection.to_string(),
                 }

@@ -18,9 +18,10 @@ const LAG_ENTRIES_MAX: u64 = 1000;
 impl Node {
     /// Checks this node and its cluster, and returns their problems, each with a cause and a next step.
     ///
-    /// The checks write nothing: they ask each member, and try a read, which is linearizable unless the group may
-    /// hibernate. They take a few round trips, or up to about 10 s if the read or a member hangs. For a health
-    /// endpoint, call this in a loop, and answer from [`Node::last_diagnosis`].
+    /// The checks write nothing: they ask each member, and try a read. It is linearizable unless the group may
+    /// hibernate, or it has just succeeded on a slow link, where it would delay clients' reads. They take a few round
+    /// trips, or up to about 10 s if the read or a member hangs. For a health endpoint, call this in a loop, and answer
+    /// from [`Node::last_diagnosis`].
     pub async fn diagnose(&self) -> Diagnosis {
         self.run_checks().await;
         self.last_diagnosis()
