@@ -15,59 +15,9 @@
 //! | [`largest_rows`] | The longest keys and values that a state machine writes, and the order of long keys; not part of [`all`] |
 //! | [`recovery`] | Corruption, torn writes, failed syncs, a full disk and opening twice; requires the optional [`Subject`] hooks |
 //!
-//! # Contract
-//!
-//! ## Log
-//!
-//! - A write's truncation, entries, hard state, log start and repair are applied atomically, and a refused write
-//!   changes no group.
-//! - One write can cover a hundred groups, and can include the same group more than once.
-//! - Reads are bounded in bytes, return at least one entry, and run concurrently with writes.
-//! - The log can be truncated and compacted at any index, and is unchanged after reopening.
-//! - A corrupted entry is reported, is never mistaken for another entry, and can be repaired or truncated.
-//! - A torn write is either complete or absent, and data beyond the tear is never read as its continuation.
-//!
-//! ## Key-value data
-//!
-//! - Each batch is stored with its applied index, and a restart recovers a prefix of the batches.
-//! - Scans run in both directions, with any kind of bounds.
-//! - Keys of 0 to 132 KiB (`KV_KEY_BYTES_MAX`) and values of 0 to 24 MiB (`KV_VALUE_BYTES_MAX`) are stored. Rows come
-//!   from committed entries, so refusing one would stop the node at every start. Before cluster format 16, the reply to
-//!   a `Step::Unrank` can be larger, which the built-in stores accept.
-//! - A batch with a larger row is either stored, or refused as a whole with the limit in the error.
-//! - Replacing all data is atomic, even if it is interrupted.
-//!
-//! ## Snapshots
-//!
-//! - A snapshot can be read at any offset, alongside a newer snapshot and after reopening, and interrupted transfers
-//!   resume.
-//! - A snapshot with the wrong size or checksum is deleted. One that turns out to be corrupted later is set aside, and
-//!   the previous one becomes the newest.
-//!
-//! ## Groups
-//!
-//! - `set_cluster` durably records one group's cluster ID, also when called concurrently, and `set_identity` replaces
-//!   all of them. The default implementation rewrites the identity, so override it if your engine is to host thousands
-//!   of groups.
-//! - Deleting groups is optional: implement `delete_group`, and return `true` from `can_delete_groups`. A deleted group
-//!   reads as never written, also after reopening, and can be written again. The call can be repeated, and changes
-//!   neither the identity nor any other log.
-//!
-//! ## Lifecycle and errors
-//!
-//! - A location can be opened only once at a time.
-//! - The last stored identity is kept, and another engine's identity is refused, unless the store persists nothing.
-//! - After a failed sync, the store accepts nothing more.
-//! - `Full` means that nothing was written: the log is unchanged and readable, and accepts the same write once there is
-//!   space.
-//! - Requests to a closed store are either served or refused as stopped, without losing acknowledged data or applying
-//!   part of a refused request.
-//!
-//! A durable engine must meet two more rules, which are checked with real power cuts and system call traces:
-//!
-//! - All acknowledged data survives a power cut at any moment, including repeated power cuts.
-//! - Entries, data, snapshots and the identity are acknowledged only after a sync that started after their write has
-//!   succeeded.
+//! The rules are stated in the documentation for [`Store`], [`LogStore`](crate::LogStore),
+//! [`KvStore`](crate::KvStore) and [`SnapshotStore`](crate::SnapshotStore). The suite never cuts the power, so it cannot
+//! check that a store syncs. `coracle::testing::check_store` runs the suite and then a real cluster.
 //!
 //! # Example
 //!
@@ -279,7 +229,21 @@ fn reopened<S: Subject>(subject: S) -> S {
 /// Fails if a result of the store differs from the expected one.
 #[track_caller]
 fn check_eq<T: Debug + PartialEq>(what: impl Display, found: T, expected: T) {
-    assert!(found == expected, "{what} is {found:?}, expected {expected:?}");
+    assert!(found == expected, "{what} is {}, expected {}", brief(&found), brief(&expected));
+}
+
+/// Formats a value for a failure message, without the middle of a long one.
+fn brief(value: &impl Debug) -> String {
+    const KEPT: usize = 300;
+    let text: Vec<char> = format!("{value:?}").chars().collect();
+    match text.len().checked_sub(2 * KEPT) {
+        None => String::from_iter(text),
+        Some(cut) => format!(
+            "{} [{cut} more characters] {}",
+            String::from_iter(&text[..KEPT]),
+            String::from_iter(&text[KEPT + cut..])
+        ),
+    }
 }
 
 /// Fails if a list from the store differs from the expected one. The message has only the first difference, since lists
@@ -304,7 +268,7 @@ fn check_value(call: impl Display, found: Option<&[u8]>, expected: Option<&[u8]>
 #[track_caller]
 fn check_invalid<T: Debug>(call: impl Display, result: Result<T>) {
     let is_invalid = matches!(result, Err(StorageError::Invalid(_)));
-    assert!(is_invalid, "{call} returned {result:?}, expected StorageError::Invalid");
+    assert!(is_invalid, "{call} returned {}, expected StorageError::Invalid", brief(&result));
 }
 
 /// Describes a value in a failure message. Large values are shortened.
@@ -358,4 +322,16 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
 
 fn base(index: u64, term: u64) -> Base {
     Base { index: Index(index), term: Term(term), membership_index: Index(1), membership: Some(membership(3)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_with_a_large_value_has_a_short_message() {
+        let failure = std::panic::catch_unwind(|| check_eq("the key", pattern(1 << 20), Bytes::from("end")));
+        let text = failure.unwrap_err().downcast::<String>().unwrap();
+        assert!(text.len() < 1000 && text.ends_with("expected b\"end\""), "{} bytes", text.len());
+    }
 }

@@ -97,6 +97,17 @@ pub type VisitStart<'a> = dyn FnMut(&[u8], ValueStart<'_>) + 'a;
 /// flushed batch.
 pub type FlushJob = Box<dyn FnOnce() -> Result<Index> + Send>;
 
+/// A [capability](KvStore::capabilities) of a store for which each read costs a round trip. Before it applies a run of
+/// entries, the key-value state machine names the keys that it expects to read.
+pub trait Prefetch: Send + Sync {
+    /// Reads any number of the keys ahead, and drops those of the previous call. Later reads must still see every
+    /// write. An empty list follows when the entries are applied.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn prefetch(&self, keys: &[Bytes]) -> Result<()>;
+}
+
 /// A node's key-value data, stored separately from its log. Each group has its own [`KvStore`].
 pub trait KvEngine: Send + Sync {
     /// Opens a group's data. Opening a group twice returns the same data.
@@ -161,7 +172,12 @@ pub trait KvEngine: Send + Sync {
 /// later batches.
 ///
 /// A store must accept keys of up to [`KV_KEY_BYTES_MAX`] and values of up to [`KV_VALUE_BYTES_MAX`]. Rows come from
-/// committed entries, so rejecting one stops the node, and stops it again at every start.
+/// committed entries, so rejecting one stops the node, and stops it again at every start. A batch with a larger
+/// row is either stored, or refused as a whole with [`StorageError::Invalid`] and a text that gives the limit in
+/// "bytes". Keys and values may be empty, and keys are ordered bytewise.
+///
+/// [`StorageError::Invalid`] is also the answer to a `write` during a replacement, and to `replace_add` or `replace_end`
+/// outside of one.
 ///
 /// # Methods to implement
 ///

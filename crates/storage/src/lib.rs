@@ -1,7 +1,7 @@
 //! Storage and state machine traits for Coracle replicas.
 //!
 //! Storage adapters implement [`Store`], which provides a [`LogStore`], a [`SnapshotStore`] and a [`KvStore`], and
-//! holds the node's [`Identity`].
+//! holds the node's [`Identity`]. With [`OwnLog`], you implement only the log.
 //!
 //! Raw state machines implement [`StateMachine`]. Most applications use the `coracle` crate's `typed` module instead,
 //! which adds encoding, retries and snapshots. To wrap another state machine, implement [`Interceptor`].
@@ -58,6 +58,7 @@ mod lock_file;
 mod log;
 mod machine;
 mod machine_id;
+mod own_log;
 mod required_files;
 mod shape;
 mod snapshot;
@@ -94,11 +95,12 @@ pub use incoming::{IncomingData, SnapshotReceiver};
 pub use interceptor::{Intercepted, Interceptor};
 pub use kv::{
     FlushJob, KV_COMPATIBLE_KEY_BYTES_MAX, KV_KEY_BYTES_MAX, KV_VALUE_BYTES_MAX, KvBatch, KvEngine, KvOp, KvStore,
-    MakeValue, Page, ScanRange, ValueStart, VisitRow, VisitStart,
+    MakeValue, Page, Prefetch, ScanRange, ValueStart, VisitRow, VisitStart,
 };
 pub use log::{LogBatch, LogStore, RecoveredLog};
 pub use machine::{Applied, Queried, QueryJob, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
 pub use machine_id::{MachineId, MachineKind};
+pub use own_log::OwnLog;
 #[cfg(feature = "rows")]
 pub use rows::Rows;
 #[cfg(feature = "rows")]

@@ -65,7 +65,22 @@ impl RecoveredLog {
     }
 }
 
-/// The write-ahead logs for all groups on a node.
+/// The write-ahead logs for all groups on a node. With [`OwnLog`](crate::OwnLog), this is the only trait that a store's
+/// author has to implement.
+///
+/// # Rules
+///
+/// - Group IDs, node IDs and cluster IDs use all 64 bits: each group `g` has a side log with the ID 2^63 + `g`. SQL
+///   integers are signed, so cast them. Indexes and terms stay below 2^63, except for `to` in a read.
+/// - A log that was never written is empty, with a default base and hard state.
+/// - Entries are stored with their kind and term, and may be empty or several MiB large. The store may divide them into
+///   runs as it likes. [`RecoveredLog::memberships`] holds the decoded entries of kind `Membership`.
+/// - Any entry above the base can be truncated, even a committed one, and be replaced in the same term.
+/// - A batch that installs a snapshot truncates all entries, sets a base beyond them, and may append right after it.
+/// - [`LogShape`](crate::LogShape) validates batches and tracks the terms, and [`Bounded`](crate::Bounded) applies a
+///   read's limit.
+/// - If the store can detect corrupt entries, it lists them in [`RecoveredLog::damaged`], and they can be repaired or
+///   truncated. A torn write is either complete or absent.
 pub trait LogStore: Send + Sync {
     /// Reads and syncs the log for `group`, so that any data that was only cached is on disk when this method returns.
     /// The result includes up to roughly `tail_bytes_max` bytes of recent entries.
@@ -80,17 +95,21 @@ pub trait LogStore: Send + Sync {
     ///
     /// # Errors
     /// Fails if a write or sync fails, or if a batch does not fit its log.
-    /// - [`StorageError::Invalid`](crate::StorageError::Invalid): nothing was written.
+    /// - [`StorageError::Invalid`](crate::StorageError::Invalid): nothing was written, for any group. A batch is
+    ///   invalid if it leaves a gap or an overlap, lowers the term, truncates at or below the base, moves the base
+    ///   backwards or beyond entries that it keeps, or repairs an entry that the log lacks.
     /// - [`StorageError::Full`](crate::StorageError::Full): nothing was written, and the caller retries the same write
     ///   later.
-    /// - Any other error: the store rejects all further writes, and the caller stops permanently.
+    /// - Any other error, such as `Io` for a failed sync: the store rejects all further writes with `Stopped`, `recover`
+    ///   fails, and the caller stops permanently.
     fn write(&self, batches: &[LogBatch]) -> Result<()>;
 
-    /// Reads the entries in `from..=to`. Returns as many as fit in `bytes_max`, but at least one. Reads can run
-    /// concurrently with a write.
+    /// Reads the entries in `from..=to`, where `to` may lie beyond the log. Returns as many as fit in `bytes_max`, by
+    /// their `Entry::size`, but at least one. Returns `Compacted` if `from` is at or below the base, which index 0
+    /// always is. Reads can run before [`LogStore::recover`], and concurrently with a write.
     ///
     /// # Errors
-    /// Fails if the store cannot be read, or if the log ends before `from`.
+    /// Fails if the store cannot be read, and with `Invalid` if the log ends before `from`, or `to` is below `from`.
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead>;
 
     /// Drops cached copies of the entries that [`LogStore::read`] would return, so that a scrub reads them from the

@@ -6,7 +6,10 @@ use coracle_core::SnapshotMeta;
 use crate::{Result, StorageError};
 
 /// One group's snapshots. Completing a snapshot deletes all older ones except the most recent, which may still be in
-/// transfer to a peer.
+/// transfer to a peer. A store may be late with that, but keeps at most five.
+///
+/// The latest snapshot is the one with the highest index, whatever the order of the commits. A snapshot can be taken
+/// while another one is received, and reads and transfers continue after the store is reopened.
 pub trait SnapshotStore: Send + Sync {
     /// Returns the latest complete snapshot, skipping any that are visibly damaged. Data checksums are verified only
     /// when the data is read.

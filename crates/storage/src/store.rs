@@ -110,6 +110,10 @@ impl From<StoredIdentity> for Identity {
 
 /// A node's storage. Its log, snapshots and key-value data belong together.
 ///
+/// Calls may block, and come from several threads. The log, snapshot and key-value handles keep the store open after it
+/// is dropped. A location can be open only once at a time. A durable store acknowledges data only after a sync that
+/// started after the write.
+///
 /// # Methods to implement
 ///
 /// Only the first seven are required: [`engine`](Self::engine), [`durability`](Self::durability),
@@ -139,7 +143,8 @@ pub trait Store: Send + Sync {
     /// Stores the identity. It is durable when this method returns.
     ///
     /// # Errors
-    /// Fails if the identity cannot be written.
+    /// Fails if the identity cannot be written. Unless the store is volatile, fails with [`StorageError::Engine`] if
+    /// the identity names another engine.
     fn set_identity(&self, identity: &Identity) -> Result<()>;
 
     /// Returns the logs for all groups.
@@ -171,9 +176,9 @@ pub trait Store: Send + Sync {
         true
     }
 
-    /// Closes the store. Calls that are waiting for a server or device return
-    /// [`StorageError::Stopped`], as do all later calls. A node calls this once, after
-    /// shutting down. Stores whose calls never block for long need not implement it.
+    /// Closes the store, so that calls that are waiting for a server or device return [`StorageError::Stopped`]. Each
+    /// later call is either carried out, or refused with that error and without any effect. A node calls this after
+    /// shutting down, possibly twice. Stores whose calls never block for long need not implement it.
     fn close(&self) {}
 
     // Groups.

@@ -7,7 +7,9 @@ use std::{collections::BTreeMap, fmt::Display, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::Index;
 
-use super::{GROUP, OTHER, Subject, check_eq, check_invalid, check_list, check_value, describe, pattern, reopened};
+use super::{
+    GROUP, OTHER, Subject, brief, check_eq, check_invalid, check_list, check_value, describe, pattern, reopened,
+};
 use crate::{KvBatch, KvOp, KvStore, Page, ScanRange, StorageError, ValueStart};
 
 pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
@@ -75,7 +77,7 @@ impl Data {
     #[track_caller]
     fn check_scan(&self, range: &ScanRange, expected: impl Iterator<Item = (Bytes, Bytes)>) {
         let found = self.scan(range, usize::MAX, usize::MAX);
-        check_page(format_args!("KvStore::scan of {range:?}"), &found, &expected.collect::<Page>());
+        check_page(format_args!("KvStore::scan of {}", brief(range)), &found, &expected.collect::<Page>());
     }
 
     /// Checks all keys and values.

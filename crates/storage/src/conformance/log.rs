@@ -5,8 +5,8 @@ use std::{fmt::Display, sync::Arc, thread};
 use coracle_core::{Base, ClusterId, Entry, EntryBatch, GroupId, HardState, Index, LogRead, Recovered, Term};
 
 use super::{
-    GROUP, OTHER, Subject, base, batch, check_eq, check_invalid, check_list, describe, hard_state, large, membership,
-    membership_entry, reopened, run,
+    GROUP, OTHER, Subject, base, batch, brief, check_eq, check_invalid, check_list, describe, hard_state, large,
+    membership, membership_entry, reopened, run,
 };
 use crate::{LogBatch, LogStore, RecoveredLog};
 
@@ -18,6 +18,8 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     truncation_works_at_any_index(factory);
     one_write_updates_several_groups(factory());
     one_write_updates_a_hundred_groups(factory());
+    numbers_use_all_64_bits(factory());
+    log_can_be_replaced_from_its_first_entry(factory());
     batches_of_one_group_are_written_in_order(factory());
     reads_respect_byte_limit(factory());
     compaction_works_at_any_index(factory);
@@ -55,7 +57,12 @@ pub(super) fn recover(log: &Arc<dyn LogStore>, group: GroupId) -> RecoveredLog {
 #[track_caller]
 pub(super) fn entries(runs: &[EntryBatch]) -> Vec<NumberedEntry> {
     for pair in runs.windows(2) {
-        assert!(pair[1].follows(&pair[0]), "the store returned {:?} after {:?}, expected no gap", pair[1], pair[0]);
+        assert!(
+            pair[1].follows(&pair[0]),
+            "the store returned {} after {}, expected no gap",
+            brief(&pair[1]),
+            brief(&pair[0])
+        );
     }
     runs.iter().flat_map(|run| run.iter().map(|(index, entry)| (index, run.term(), entry.clone()))).collect()
 }
@@ -80,7 +87,11 @@ pub(super) fn check_hard_state(recovered: &RecoveredLog, expected: HardState) {
 #[track_caller]
 pub(super) fn check_is_empty(log: &Arc<dyn LogStore>, group: GroupId) {
     let recovered = recover(log, group);
-    assert!(recovered.is_empty(), "LogStore::recover returned {recovered:?} for group {group}, expected an empty log");
+    assert!(
+        recovered.is_empty(),
+        "LogStore::recover returned {} for group {group}, expected an empty log",
+        brief(&recovered)
+    );
 }
 
 #[track_caller]
@@ -220,6 +231,37 @@ fn one_write_updates_a_hundred_groups<S: Subject>(subject: S) {
         let recovered = recover(&log, GroupId(group));
         check_hard_state(&recovered, hard_state(group, 3, 0));
         check_tail(&recovered, &[run(1, group, 4)]);
+    }
+}
+
+/// A node keeps a side log for group `g` as group 2^63 + `g`, and node IDs are random.
+fn numbers_use_all_64_bits<S: Subject>(subject: S) {
+    let groups = [0, 1, i64::MAX as u64, 1 << 63, (1 << 63) + 1, u64::MAX];
+    let state = |term| hard_state(term, u64::MAX - term, 0);
+    for (term, group) in (1..).zip(groups) {
+        let batch = LogBatch { group: GroupId(group), hard_state: Some(state(term)), ..batch(vec![run(1, term, 2)]) };
+        if let Err(error) = subject.store().log().write(&[batch]) {
+            panic!("LogStore::write failed for group {group}, although groups and node IDs use all 64 bits: {error}");
+        }
+    }
+    let subject = reopened(subject);
+    let log = subject.store().log();
+    for (term, group) in (1..).zip(groups) {
+        let recovered = recover(&log, GroupId(group));
+        check_hard_state(&recovered, state(term));
+        check_tail(&recovered, &[run(1, term, 2)]);
+    }
+}
+
+/// A node rewrites its side log in the same term, even below the commit index, and starts it with a truncation.
+fn log_can_be_replaced_from_its_first_entry<S: Subject>(mut subject: S) {
+    for entries in [run(1, 1, 3), repaired_run(1, 1, 1), run(1, 1, 4)] {
+        let hard_state = Some(hard_state(1, 1, 1));
+        write(
+            &subject.store().log(),
+            LogBatch { truncate_from: Some(Index(1)), hard_state, ..batch(vec![entries.clone()]) },
+        );
+        subject = check_log(subject, &Base::default(), &[entries]);
     }
 }
 
