@@ -4,11 +4,12 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError};
+use coracle_storage::{Capabilities, KvBatch, KvOp, KvStore, Page, Prefetch, Result, ScanRange, StorageError};
 use parking_lot::Mutex;
 use redis::Value;
 
 use crate::{
+    prefetch::Prefetched,
     reply,
     script::{Commands, KeyType, Script},
     server::{Lane, Server},
@@ -20,9 +21,9 @@ const APPLIED: &str = "applied";
 const REPLACING: &str = "replacing";
 
 /// Maximum row bytes that one request reads or adds. A request blocks the server.
-const PAGE_BYTES: usize = 1 << 20;
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of rows that one request reads or adds.
-const PAGE_ROWS: usize = 4_096;
+pub(crate) const PAGE_ROWS: usize = 4_096;
 
 /// Maximum number of set-aside copies per group.
 const ASIDE_MAX: usize = 4;
@@ -35,6 +36,7 @@ pub(crate) struct RedisKv {
     meta_key: String,
     order_key: String,
     values_key: String,
+    prefetched: Arc<Prefetched>,
     state: Mutex<State>,
 }
 
@@ -59,10 +61,13 @@ impl RedisKv {
         };
         let is_new = *applied == Value::Nil;
         let applied = if is_new { 0 } else { reply::number(applied).map_err(|what| server.malformed(&what))? };
+        let order_key = format!("{meta_key}:keys");
+        let values_key = format!("{meta_key}:values");
         Ok(RedisKv {
             lane: Lane::new(format!("kv:{group}")),
-            order_key: format!("{meta_key}:keys"),
-            values_key: format!("{meta_key}:values"),
+            prefetched: Arc::new(Prefetched::new(server.clone(), [order_key.clone(), values_key.clone()])),
+            order_key,
+            values_key,
             state: Mutex::new(State { applied: Index(applied), is_replacing: *replacing != Value::Nil }),
             meta_key,
             server,
@@ -78,6 +83,11 @@ impl RedisKv {
             commands.unlink(&format!("{prefix}:keys"), KeyType::SortedSet);
             commands.unlink(&format!("{prefix}:values"), KeyType::Hash);
         }
+    }
+
+    /// Runs a write that changes these keys, or any key if there is no list. The caller holds the state's lock.
+    fn commit(&self, commands: Commands, changed: Option<&[Bytes]>) -> Result<()> {
+        self.prefetched.bypass(changed, || self.server.write(&self.lane, commands))
     }
 
     /// Adds the commands that set or delete keys. A value of `None` deletes the key.
@@ -170,16 +180,20 @@ impl KvStore for RedisKv {
         let mut commands = Commands::default();
         let expected = if state.applied == Index::ZERO { String::new() } else { state.applied.to_string() };
         commands.check(&self.meta_key, APPLIED, &expected);
+        let keys: Vec<Bytes> = rows.keys().cloned().collect();
         self.change(&mut commands, rows);
         if applied != Index::ZERO {
             commands.set(&self.meta_key, APPLIED, applied.to_string());
         }
-        self.server.write(&self.lane, commands)?;
+        self.commit(commands, Some(&keys))?;
         state.applied = applied;
         Ok(())
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        if let Some(value) = self.prefetched.get(key).filter(|_| self.server.may_answer()) {
+            return Ok(value);
+        }
         let mut commands = Commands::default();
         commands.push("HGET", &self.values_key, KeyType::Hash, [key.to_vec()]);
         commands.push("ZSCORE", &self.order_key, KeyType::SortedSet, [key.to_vec()]);
@@ -229,7 +243,7 @@ impl KvStore for RedisKv {
         commands.push("HDEL", &self.meta_key, KeyType::Hash, [APPLIED.into()]);
         commands.unlink(&self.order_key, KeyType::SortedSet);
         commands.unlink(&self.values_key, KeyType::Hash);
-        self.server.write(&self.lane, commands)?;
+        self.commit(commands, None)?;
         *state = State { applied: Index::ZERO, is_replacing: true };
         Ok(())
     }
@@ -248,7 +262,7 @@ impl KvStore for RedisKv {
             let mut commands = Commands::default();
             commands.check(&self.meta_key, REPLACING, "1");
             self.change(&mut commands, portion);
-            self.server.write(&self.lane, commands)?;
+            self.commit(commands, None)?;
         }
         Ok(())
     }
@@ -262,7 +276,7 @@ impl KvStore for RedisKv {
         if applied != Index::ZERO {
             commands.set(&self.meta_key, APPLIED, applied.to_string());
         }
-        self.server.write(&self.lane, commands)?;
+        self.commit(commands, None)?;
         *state = State { applied, is_replacing: false };
         Ok(())
     }
@@ -275,10 +289,14 @@ impl KvStore for RedisKv {
             commands.rename(&format!("{}:{suffix}", self.meta_key), &format!("{kept}:{suffix}"), kind);
         }
         commands.push("HDEL", &self.meta_key, KeyType::Hash, [APPLIED.into(), REPLACING.into()]);
-        self.server.write(&self.lane, commands)?;
+        self.commit(commands, None)?;
         *state = State::default();
         tracing::warn!(reason, kept, "set the key-value data aside");
         Ok(true)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default().with::<dyn Prefetch>(self.prefetched.clone())
     }
 }
 

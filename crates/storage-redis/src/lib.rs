@@ -83,6 +83,7 @@ mod info;
 mod kv;
 mod log;
 mod open_mark;
+mod prefetch;
 mod reply;
 mod request_error;
 mod script;

@@ -192,6 +192,24 @@ while true do
 end
 ";
 
+/// Reads the values of the first keys, up to a byte limit, but at least one. A key that has no value is returned as
+/// false. The result ends before a key that is in only one of the two structures, so that a plain read reports it.
+///
+/// KEYS: owner, keys, values. ARGV: epoch, maximum bytes, keys.
+const VALUES: &str = r"
+local epoch = redis.call('HGET', KEYS[1], 'epoch')
+if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
+local answer, bytes = {'done'}, tonumber(ARGV[2])
+for at = 3, #ARGV do
+  local value = redis.call('HGET', KEYS[3], ARGV[at])
+  if (not value) ~= (not redis.call('ZSCORE', KEYS[2], ARGV[at])) then break end
+  answer[#answer + 1] = value
+  bytes = bytes - #(value or '')
+  if bytes <= 0 then break end
+end
+return answer
+";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Script {
     Claim,
@@ -203,11 +221,12 @@ pub(crate) enum Script {
     Write,
     Rows,
     Scan,
+    Values,
 }
 
 impl Script {
     /// All scripts in the order of their declaration.
-    pub(crate) const ALL: [Script; 9] = [
+    pub(crate) const ALL: [Script; 10] = [
         Script::Claim,
         Script::Renew,
         Script::Watch,
@@ -217,6 +236,7 @@ impl Script {
         Script::Write,
         Script::Rows,
         Script::Scan,
+        Script::Values,
     ];
 
     pub(crate) fn text(self) -> &'static str {
@@ -230,6 +250,7 @@ impl Script {
             Script::Write => WRITE,
             Script::Rows => ROWS,
             Script::Scan => SCAN,
+            Script::Values => VALUES,
         }
     }
 }

@@ -118,7 +118,7 @@ impl RedisUrl {
 
     /// Builds a URL from a client's connection settings.
     pub(crate) fn from_client(client: &redis::Client, namespace: &str) -> Result<RedisUrl, RedisUrlError> {
-        check_namespace(namespace)?;
+        let namespace = parse_namespace(namespace)?;
         let info = client.get_connection_info();
         let address = match info.addr() {
             ConnectionAddr::Tcp(host, port) => Address::Tcp { host: host.clone(), port: *port, is_tls: false },
@@ -131,7 +131,6 @@ impl RedisUrl {
         let password = settings.password().map(str::to_owned);
         let db = parse_db(&settings.db().to_string())?;
         let login = Login { user, password, password_file: None, db };
-        let namespace = namespace.to_owned();
         let certificates = Certificates::default();
         Ok(RedisUrl { address, login, namespace, certificates })
     }
@@ -203,8 +202,7 @@ impl FromStr for RedisUrl {
         let Some(namespace) = options.take("namespace")? else {
             return invalid("missing namespace option (each node needs its own namespace)");
         };
-        check_namespace(&namespace)?;
-        url.namespace = namespace;
+        url.namespace = parse_namespace(&namespace)?;
         url.login.password_file = match options.take("password-file")? {
             Some(path) if path.is_empty() => return invalid("the password-file option is empty"),
             Some(_) if url.login.password.is_some() => {
@@ -301,7 +299,9 @@ fn parse_db(text: &str) -> Result<u32, RedisUrlError> {
     text.parse().or_else(|_| invalid("invalid database number"))
 }
 
-fn check_namespace(namespace: &str) -> Result<(), RedisUrlError> {
+/// Checks a namespace. It may be written as a hash tag, `{name}`, which is how it appears in every key.
+fn parse_namespace(text: &str) -> Result<String, RedisUrlError> {
+    let namespace = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text);
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if namespace.is_empty() || namespace.len() > NAMESPACE_BYTES_MAX || !namespace.bytes().all(is_plain) {
         // After a mistyped separator, the value may include the password.
@@ -309,7 +309,7 @@ fn check_namespace(namespace: &str) -> Result<(), RedisUrlError> {
             "the namespace must be 1 to {NAMESPACE_BYTES_MAX} letters, digits, dots, hyphens or underscores"
         ));
     }
-    Ok(())
+    Ok(namespace.to_owned())
 }
 
 fn percent_decode(text: &str) -> Result<String, RedisUrlError> {
@@ -421,6 +421,8 @@ mod tests {
         let socket = || Address::Unix("/run/a b.sock".into());
         for (text, expected) in [
             ("redis://h?namespace=n1", url(tcp("h", 6379, false), None, None, 0)),
+            ("redis://h?namespace={n1}", url(tcp("h", 6379, false), None, None, 0)),
+            ("redis://h?namespace=%7Bn1%7D", url(tcp("h", 6379, false), None, None, 0)),
             ("redis://h/?namespace=n1", url(tcp("h", 6379, false), None, None, 0)),
             ("redis://h:1/3?namespace=n1", url(tcp("h", 1, false), None, None, 3)),
             ("redis://h?db=3&namespace=n1", url(tcp("h", 6379, false), None, None, 3)),
@@ -456,6 +458,7 @@ mod tests {
             ("http://h?namespace=n1", "unknown scheme \"http\""),
             ("redis://h", "missing namespace"),
             ("redis://h?namespace=", "must be 1 to 64"),
+            ("redis://h?namespace={}", "must be 1 to 64"),
             ("redis://h?namespace=a{b}", "must be 1 to 64"),
             ("redis://?namespace=n1", "missing host"),
             ("redis://h:x?namespace=n1", "invalid port"),

@@ -29,6 +29,7 @@ mod long_read;
 pub(crate) mod memory;
 mod owners;
 mod past;
+mod prefetch;
 pub(crate) mod procedure_feed;
 mod put;
 mod queries;
@@ -59,7 +60,7 @@ use coracle_core::{
     EntryBatch, EntryKind, Index, LogTime,
 };
 use coracle_storage::{
-    Applied, Capabilities, FlushJob, KvStore, Queried, Rebuild, Result, SnapshotReader, SnapshotReceiver,
+    Applied, Capabilities, FlushJob, KvStore, Prefetch, Queried, Rebuild, Result, SnapshotReader, SnapshotReceiver,
     SnapshotSource, StateMachine, StorageError,
 };
 use coracle_tables::batch;
@@ -119,6 +120,7 @@ impl Default for LevelOptions {
 /// A write's revision is the index of its log entry.
 pub struct LevelMachine {
     kv: Arc<dyn KvStore>,
+    prefetch: Option<Arc<dyn Prefetch>>,
     options: LevelOptions,
     applied: Index,
     flushed: Index,
@@ -205,6 +207,7 @@ impl LevelMachine {
             batch: Batch::new(kv.is_durable()),
             row: Vec::new(),
             past,
+            prefetch: kv.capabilities().get(),
             kv,
         };
         machine.users.feed().set_stored(flushed > Index::ZERO);
@@ -320,6 +323,9 @@ impl StateMachine for LevelMachine {
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         self.past.is_any_pinned = self.past.pins.is_any_pinned();
         let written = self.applied.0;
+        if let Some(store) = &self.prefetch {
+            store.prefetch(&prefetch::rows(entries))?;
+        }
         for entry_batch in entries {
             if entry_batch.first() != self.applied.next() {
                 let first = entry_batch.first();
@@ -354,6 +360,9 @@ impl StateMachine for LevelMachine {
         }
         self.past.collect_garbage(&*self.kv, written, &mut self.batch)?;
         self.write()?;
+        if let Some(store) = &self.prefetch {
+            store.prefetch(&[])?;
+        }
         self.past.blocks.split(&*self.kv)?;
         probes::BATCH_UNPUBLISHED.widen();
         // A watch checks the users before it returns changes.
