@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{dial::SystemResolver, listen::serve, transport::Tcp, wire::put_raw};
+use crate::{adapter::Protocol, inbound::serve, wire::put_raw};
 
 const MAX: usize = 1 << 20;
 
@@ -64,7 +64,7 @@ fn frame(from: u64, to: u64, term: u64) -> Frame {
 
 /// An adapter whose listener accepts one in-memory connection, and serves it like a socket.
 struct InMemory {
-    tcp: Arc<Tcp>,
+    protocol: Arc<Protocol>,
     stream: Mutex<Option<DuplexStream>>,
     /// Dropped when the connection has closed and its error is counted.
     ended: Mutex<Option<oneshot::Sender<()>>>,
@@ -93,7 +93,7 @@ impl Adapter for InMemory {
         let accept = || ready(Ok((stream.take().unwrap(), "a test".to_owned())));
         let (stream, visitor) = server.accept(accept).await.unwrap();
         let ended = self.ended.lock().unwrap().take();
-        if let Err(error) = serve(self.tcp.clone(), server.clone(), Address::memory(1), stream, visitor).await {
+        if let Err(error) = serve(self.protocol.clone(), server.clone(), Address::memory(1), stream, visitor).await {
             server.report("a test", &error);
         }
         drop(ended);
@@ -118,8 +118,8 @@ impl Client {
     async fn start(options: TcpOptions, buffer: usize) -> Client {
         let (near, far) = duplex(buffer);
         let (sender, ended) = oneshot::channel();
-        let tcp = Arc::new(Tcp::new(options, Arc::new(SystemResolver)));
-        let adapter = InMemory { tcp, stream: Mutex::new(Some(far)), ended: Mutex::new(Some(sender)) };
+        let protocol = Arc::new(Protocol::new(options));
+        let adapter = InMemory { protocol, stream: Mutex::new(Some(far)), ended: Mutex::new(Some(sender)) };
         let node = Endpoint::new(adapter, SessionOptions::default());
         let host = Arc::new(TestHost::default());
         node.listen(&Address::memory(1), host.clone()).await.unwrap();

@@ -9,6 +9,10 @@ use coracle_transport::{
 };
 
 use super::*;
+use crate::sockets::{Sockets, SystemResolver};
+
+type TcpAdapter = StreamAdapter<Sockets>;
+type Listener = <TcpAdapter as Adapter>::Listener;
 
 /// Clears the feature bits in the dialling side's hellos, so that both sides fall back.
 struct Legacy<T>(T);
@@ -67,8 +71,8 @@ impl Connection for Legacy<TcpConnection> {
 impl Factory for Legacy<()> {
     fn transport(&self) -> Arc<dyn Transport> {
         // Without permits for askers, each connection closes after one answer, as it does in these versions.
-        let tcp = Tcp::new(TcpOptions { handshakes_max: 0, ..TcpOptions::default() }, Arc::new(SystemResolver));
-        let adapter = TcpAdapter { questions: Questions::new(tcp.options.handshake_timeout), tcp: Arc::new(tcp) };
+        let options = TcpOptions { handshakes_max: 0, ..TcpOptions::default() };
+        let adapter = TcpAdapter::new(Sockets::new(Arc::new(SystemResolver)), options);
         let options = SessionOptions { backoff_max: Duration::from_millis(5), ..SessionOptions::default() };
         Arc::new(Endpoint::new(Legacy(Arc::new(adapter)), options))
     }

@@ -1,6 +1,7 @@
 //! Coracle's default peer transport: MessagePack over TCP and Unix sockets.
 //!
 //! [`TcpTransport`] is the transport, and [`TcpOptions`] holds its limits and timeouts.
+//! [`StreamTransport`] runs the same protocol on byte streams that the application supplies.
 //! Each process opens one connection per remote process, and sends frames only on its outbound connections.
 //!
 //! A transport delivers to a [`Host`](coracle_transport::Host), which is normally a node:
@@ -61,17 +62,20 @@
 //! Positional fields are only read between builds with the same preamble version; see
 //! `docs/internals/peer-protocol.md`.
 
+mod adapter;
 mod connection;
-mod dial;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod listen;
+mod inbound;
 mod options;
 mod question;
+mod sockets;
+mod streams;
 mod transport;
 mod wire;
 
-pub use dial::Resolve;
 pub use options::TcpOptions;
+pub use sockets::Resolve;
+pub use streams::StreamTransport;
 pub use transport::TcpTransport;

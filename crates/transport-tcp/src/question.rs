@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_transport::{
-    Address, Host,
+    Host,
     links::{Io, part},
     session::{Greeting, QuestionLine, SessionError},
 };
@@ -12,7 +12,7 @@ use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use crate::{
     TcpOptions,
-    transport::Tcp,
+    adapter::Protocol,
     wire::{Kind, PacketBuffer, Purpose, decode_greeting, preamble, put_greeting, put_raw, read_preamble, write_whole},
 };
 
@@ -26,10 +26,8 @@ pub(crate) struct Asking {
 }
 
 impl Asking {
-    pub(crate) async fn dial(tcp: Arc<Tcp>, address: Address) -> Result<Asking, SessionError> {
-        let stream = tcp.dial(&address).await?;
-        let bytes_max = tcp.options.question_bytes_max;
-        Ok(Asking { stream, packets: PacketBuffer::default(), bytes_max, is_welcome: false })
+    pub(crate) fn new(stream: Box<dyn Io>, bytes_max: usize) -> Asking {
+        Asking { stream, packets: PacketBuffer::default(), bytes_max, is_welcome: false }
     }
 }
 
@@ -70,23 +68,23 @@ impl Answering {
     /// Answers the first question on a connection whose preamble has been read. Returns `None` if too many question
     /// connections are already open.
     pub(crate) async fn first(
-        tcp: &Tcp,
+        protocol: &Protocol,
         mut stream: Box<dyn Io>,
         host: Arc<dyn Host>,
     ) -> Result<Option<Answering>, SessionError> {
         /// The other process closes the connection as soon as it has the answer.
         const TIMEOUT: Duration = Duration::from_secs(1);
         let mut packets = PacketBuffer::default();
-        let bytes_max = tcp.options.question_bytes_max;
+        let bytes_max = protocol.options.question_bytes_max;
         let question = expect_raw(packets.read(&mut stream, bytes_max).await?)?;
         let mut out = preamble(Purpose::Question).to_vec();
         put_raw(&mut out, &host.answer(question), bytes_max)?;
-        let Ok(place) = tcp.askers.clone().try_acquire_owned() else {
+        let Ok(place) = protocol.askers.clone().try_acquire_owned() else {
             write_whole(&mut stream, &out).await?;
             let _ = timeout(TIMEOUT, part(&mut stream, &[])).await;
             return Ok(None);
         };
-        put_greeting(&mut out, &Greeting::Welcome, tcp.options.hello_bytes_max)?;
+        put_greeting(&mut out, &Greeting::Welcome, protocol.options.hello_bytes_max)?;
         write_whole(&mut stream, &out).await?;
         Ok(Some(Answering { stream, packets, host, _place: place }))
     }

@@ -128,6 +128,12 @@ impl Address {
         self.tls
     }
 
+    /// Returns whether traffic to the address may cross a network unprotected: it is a TCP address without TLS, or a
+    /// custom address, about which nothing is known.
+    pub fn is_plain_text(&self) -> bool {
+        !self.tls && !matches!(self.route, Route::Unix { .. } | Route::Memory { .. })
+    }
+
     /// Returns the port, if the address has one.
     #[doc(hidden)]
     pub fn port(&self) -> Option<u16> {

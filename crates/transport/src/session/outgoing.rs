@@ -94,10 +94,15 @@ async fn connect<'a, A: Adapter>(
     line: Line,
     host: &'a dyn Host,
 ) -> Option<(Address, Session<'a, A::Connection>)> {
+    let mut tried_tls = None;
     for address in &link.addresses {
         let mut untried = None;
         loop {
-            let connection = match adapter.connect(address).await {
+            let connection = adapter.connect(address).await;
+            if address.is_tls() && !matches!(connection, Err(SessionError::NoCertificates(_))) {
+                tried_tls = Some(address);
+            }
+            let connection = match connection {
                 Ok(connection) => connection,
                 Err(error) => break failed(shared, (link, line), host, address, &[], &error),
             };
@@ -109,6 +114,9 @@ async fn connect<'a, A: Adapter>(
             let mut session = Session { shared, link, line, connection, routes };
             let introduced = timeout(shared.options.handshake_timeout, session.introduce(host, hello, &listed)).await;
             let Err(error) = introduced.unwrap_or(Err(SessionError::Timeout)) else {
+                if let Some(tls) = tried_tls.filter(|_| address.is_plain_text()) {
+                    tracing::warn!(%tls, %address, "cannot reach a peer over TLS; falling back to plain text");
+                }
                 return Some((address.clone(), session));
             };
             failed(shared, (link, line), host, address, &listed, &error);
