@@ -10,8 +10,8 @@ use crate::{
     error::Problems,
     incomplete_restore::open_for_start,
     machine::Machine,
-    open::check_reach,
-    open_transport, runtime,
+    open::{check_reach, open_transport_with},
+    runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
 };
 
@@ -93,6 +93,8 @@ impl Builder {
         }
         let others = options.problems().into_iter().chain(settings.start.problems()).chain(settings.kv.check().err());
         others.for_each(|problem| problems.add(problem));
+        problems
+            .check(settings.start.check_replacement(&options.founding, &options.addresses).map_err(BuildError::from));
         let binds = if options.bind.is_empty() { &options.addresses } else { &options.bind };
         if process.transport.is_none() {
             problems.check(check_reach(binds, &options.founding, &process.transport_options));
@@ -102,7 +104,11 @@ impl Builder {
         let runtime = process.runtime.map_or_else(|| runtime::start(1), Ok)?;
         let transport = match process.transport {
             Some(transport) => transport,
-            None => runtime.enter(async { open_transport(binds, &process.transport_options) }).await?,
+            None => {
+                runtime
+                    .enter(async { open_transport_with(binds, &process.transport_options, process.custom_transport) })
+                    .await?
+            }
         };
         let kv = settings.kv.resolve(settings.start.command_timeout);
         let group = options.group;

@@ -20,8 +20,8 @@ use crate::{
     incomplete_restore::open_for_start,
     machine::Machine,
     node::NodeParts,
-    open::{TransportOptions, check_reach},
-    open_transport, runtime,
+    open::{TransportOptions, check_reach, open_transport_with},
+    runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
     space::{Space, Volume},
 };
@@ -228,7 +228,9 @@ impl GroupsBuilder {
             Some(transport) => (transport, None),
             None => {
                 let binds = if options.bind.is_empty() { &options.addresses } else { &options.bind };
-                let transport = runtime.enter(async { open_transport(binds, &process.transport_options) }).await?;
+                let opening =
+                    async { open_transport_with(binds, &process.transport_options, process.custom_transport) };
+                let transport = runtime.enter(opening).await?;
                 (transport, Some(Arc::new((binds.clone(), process.transport_options))))
             }
         };

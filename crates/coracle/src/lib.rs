@@ -44,7 +44,7 @@
 //! | Replicate your own state machine | The [`typed`] module, or the raw [`StateMachine`](coracle_storage::StateMachine) trait |
 //! | Test your application under crashes and partitions | The `testing` module |
 //! | Run many Raft groups in one process | [`Groups`] |
-//! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::transport`] |
+//! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::custom_transport`] |
 //! | Back up, restore, or recover from quorum loss | [`Node::backup`] and [`Recovery`] |
 //! | Stream committed commands to another system | [`subscribe`](coracle_node::Node::subscribe) |
 //!
@@ -69,6 +69,7 @@
 //! | `tls` | no | TLS for peer and client connections |
 //! | `client` | no | The `client` module, a gRPC client for a remote cluster |
 //! | `metrics` | no | `Node::record_metrics`, which exports to the `metrics` crate |
+//! | `conformance` | no | `testing::check_store` and `testing::check_transport`, for your own adapters |
 //!
 //! To leave sled out of your build, set `default-features = false` and enable `file-redb` and `tcp`. Such a build
 //! refuses to open a directory that still holds sled data, and leaves it untouched.
@@ -143,7 +144,7 @@ pub use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
     JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError, NodeEvent,
     NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, Ping, PromotionError,
-    StartError, StopReason, TransferError, UpgradeStatus,
+    RemovalError, StartError, StopReason, TransferError, UpgradeStatus,
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
 pub use coracle_node::{DeleteError, GroupState};
@@ -157,6 +158,8 @@ pub use coracle_storage_redis::RedisClient;
 pub use coracle_transport as transport;
 #[cfg(feature = "memory")]
 pub use coracle_transport_memory::MemoryNetwork;
+#[cfg(feature = "tcp")]
+pub use coracle_transport_tcp::StreamTransport;
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.
 #[doc(hidden)]

@@ -129,7 +129,7 @@ fn state(status: &NodeStatus) -> [Metric; 12] {
     .map(|(name, help, value)| Metric::gauge(name, help, value))
 }
 
-fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 6] {
+fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 7] {
     let counters = |label: &'static str, counts: &[(&str, u64)]| {
         Samples::Counter(
             counts.iter().map(|(value, count)| (vec![(label, (*value).to_owned())], *count as f64)).collect(),
@@ -166,6 +166,11 @@ fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 6] {
             "coracle_state_rebuilds_total",
             "Rebuilds started because this node's state was corrupt.",
             measured.state_rebuilds as f64,
+        ),
+        Metric::counter(
+            "coracle_member_replacements_total",
+            "Replacements of wiped members that this node has begun as the leader.",
+            measured.member_replacements as f64,
         ),
     ]
 }

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use coracle_core::ClusterFormat;
-use coracle_node::BootstrapMode;
+use coracle_node::{BootstrapMode, Configuration};
 use coracle_storage::{Store, files::identity};
 #[cfg(feature = "redis")]
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
@@ -176,6 +176,9 @@ pub struct TransportOptions {
     pub tls: Option<coracle_transport::tls::Tls>,
 }
 
+/// The transport that serves a node's `custom:` addresses.
+pub(crate) type CustomTransport = Option<Arc<dyn Transport>>;
+
 impl TransportOptions {
     /// Sets the certificates for TLS addresses.
     #[cfg(feature = "tls")]
@@ -238,13 +241,25 @@ impl TransportOptions {
 /// # Errors
 /// Fails if an address is unsupported, if its adapter is not compiled in, or if a TLS address has no certificates.
 pub fn open_transport(binds: &[Address], options: &TransportOptions) -> Result<Arc<dyn Transport>, BuildError> {
-    match binds {
-        [] => Err(BuildError::NoAddress),
-        [bind] => Ok(open_one(bind, options)?.1),
-        binds => {
-            let parts: Result<Vec<_>, BuildError> = binds.iter().map(|bind| open_one(bind, options)).collect();
-            Ok(Arc::new(MultiTransport::new(parts?)))
+    open_transport_with(binds, options, None)
+}
+
+/// Like [`open_transport`], with the application's transport for one `custom:` address.
+pub(crate) fn open_transport_with(
+    binds: &[Address],
+    options: &TransportOptions,
+    mut custom: CustomTransport,
+) -> Result<Arc<dyn Transport>, BuildError> {
+    let parts = binds.iter().map(|bind| Ok((network(bind), open_one(bind, options, &mut custom)?)));
+    let mut parts = parts.collect::<Result<Vec<_>, BuildError>>()?;
+    match parts.len() {
+        0 => Err(BuildError::NoAddress),
+        _ if custom.is_some() => {
+            let what = "Builder::custom_transport requires an address that starts with custom:".to_owned();
+            Err(Configuration::Invalid { what }.into())
         }
+        1 => Ok(parts.remove(0).1),
+        _ => Ok(Arc::new(MultiTransport::new(parts))),
     }
 }
 
@@ -263,13 +278,19 @@ pub(crate) fn check_reach(
     }
 }
 
-fn open_one(bind: &Address, options: &TransportOptions) -> Result<(Network, Arc<dyn Transport>), BuildError> {
+fn open_one(
+    bind: &Address,
+    options: &TransportOptions,
+    custom: &mut CustomTransport,
+) -> Result<Arc<dyn Transport>, BuildError> {
     options.check_security(bind)?;
     match network(bind) {
-        Some(Network::Memory) => Ok((Network::Memory, memory(bind)?)),
-        Some(Network::Sockets) => Ok((Network::Sockets, sockets(bind, options)?)),
-        Some(Network::Grpc) => Ok((Network::Grpc, grpc(bind, options)?)),
-        None => Err(BuildError::Unsupported { what: format!("the peer address {bind} without Builder::transport") }),
+        Some(Network::Memory) => memory(bind),
+        Some(Network::Sockets) => sockets(bind, options),
+        Some(Network::Grpc) => grpc(bind, options),
+        None => custom.take().ok_or_else(|| BuildError::Unsupported {
+            what: format!("the peer address {bind} without Builder::transport or its own Builder::custom_transport"),
+        }),
     }
 }
 

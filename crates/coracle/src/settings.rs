@@ -13,7 +13,7 @@ use crate::{
     BuildError, StorageUrl, StorageUrlError, StoreOptions,
     machine::Machine,
     node::KvOptions,
-    open::{GivenStore, TransportOptions},
+    open::{CustomTransport, GivenStore, TransportOptions},
 };
 
 /// Storage, network and runtime settings.
@@ -25,6 +25,7 @@ pub(crate) struct ProcessSettings {
     pub(crate) store: Option<GivenStore>,
     pub(crate) store_options: StoreOptions,
     pub(crate) transport: Option<Arc<dyn Transport>>,
+    pub(crate) custom_transport: CustomTransport,
     pub(crate) transport_options: TransportOptions,
     pub(crate) new_id: Option<IdGenerator>,
     pub(crate) runtime: Option<NodeRuntime>,
@@ -143,10 +144,19 @@ macro_rules! process_setters {
             self
         }
 
-        /// Uses this transport instead of choosing one from the node's addresses. Each node needs its own.
+        /// Uses this transport for all of the node's addresses, instead of the built-in ones. Each node needs its own.
         /// Its connections run on the runtime that it was created in.
         pub fn transport(mut self, transport: std::sync::Arc<dyn coracle_transport::Transport>) -> Self {
             self.process.transport = Some(transport);
+            self.process.custom_transport = None;
+            self
+        }
+
+        /// Uses this transport for the node's `custom:` address, and the built-in ones for any others. This replaces an
+        /// earlier call to [`transport`](Self::transport). Each node needs its own.
+        pub fn custom_transport(mut self, transport: std::sync::Arc<dyn coracle_transport::Transport>) -> Self {
+            self.process.transport = None;
+            self.process.custom_transport = Some(transport);
             self
         }
 
@@ -200,6 +210,28 @@ macro_rules! group_setters {
         /// already belongs to a cluster ignores this.
         pub fn join<A: ToString>(mut self, members: impl IntoIterator<Item = A>) -> Self {
             self.group.bootstrap = $crate::settings::parse(members).map($crate::BootstrapMode::Join);
+            self
+        }
+
+        /// Lets a node that has lost its data take the place of the member at its address, so that one configuration
+        /// serves for the first start, a restart, a lost disk and a change of storage. Enable it on all nodes, with
+        /// [`peers`](Self::peers) or [`join`](Self::join) listing at least one other node. Default: off.
+        ///
+        /// The successor has a new ID. It starts only once it has caught up and the swap has committed, which takes at
+        /// least 30 maximum election timeouts since the member went silent, and a quorum of the other members.
+        /// A volume that was not mounted looks the same as a lost one, so watch for
+        /// [`NodeEvent::ReplacingMember`](crate::NodeEvent::ReplacingMember).
+        ///
+        /// ```no_run
+        /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+        /// let peers = ["/dns/node-1/tcp/9490", "/dns/node-2/tcp/9490", "/dns/node-3/tcp/9490"];
+        /// let builder = coracle::Node::builder().address(peers[0]).peers(peers).storage("file:./data");
+        /// let node = builder.replace_wiped(true).build().await?;
+        /// # Ok(())
+        /// # }
+        /// ```
+        pub fn replace_wiped(mut self, is_on: bool) -> Self {
+            self.group.start.replace_wiped = is_on;
             self
         }
 
@@ -311,6 +343,8 @@ macro_rules! group_setters {
 
         /// Sets the timeout for bootstrapping or joining a cluster. Default: none, because the other nodes may be slow
         /// to start. The node logs the unresponsive peers while it waits, and lists them in the timeout error.
+        ///
+        /// A [successor](Self::replace_wiped) has this long to be accepted, and then again to catch up.
         pub fn bootstrap_timeout(mut self, timeout: std::time::Duration) -> Self {
             self.group.start.bootstrap_timeout = Some(timeout);
             self

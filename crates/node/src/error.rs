@@ -47,6 +47,9 @@ pub enum StartError {
         /// The underlying error.
         source: std::io::Error,
     },
+    /// The node stopped while it was replacing a wiped member.
+    #[error("the node stopped before it had replaced the member at its address: {0}")]
+    Stopped(StopReason),
 }
 
 /// A problem with a node's configuration.

@@ -93,7 +93,7 @@ pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
 pub use handle::{
     AppliedError, CommittedCommand, MemberRequestError, Node, Pipeline, StoredSnapshots, Subscription,
-    SubscriptionError, TransferError, WeakNode, ping::Ping, upgrade::UpgradeStatus,
+    SubscriptionError, TransferError, WeakNode, leave::RemovalError, ping::Ping, upgrade::UpgradeStatus,
 };
 pub use host::Reservation;
 pub use io::disk_reserve::DiskReserve;

@@ -245,6 +245,9 @@ pub struct StartOptions {
     /// Idle time after which the group hibernates. Only [`Groups`](crate::Groups) can watch over hibernating groups,
     /// so a single node rejects this option. Default: never.
     pub hibernate_after: Option<Duration>,
+    /// Whether a node without data replaces the member at its address, and whether this node allows that as the leader.
+    /// Requires [`BootstrapMode::Peers`] or [`BootstrapMode::Join`] with another node. Default: `false`.
+    pub replace_wiped: bool,
     /// Rejects the bytes that the state machine would not accept as a command.
     #[doc(hidden)]
     pub command_check: Option<CommandCheck>,
@@ -253,6 +256,26 @@ pub struct StartOptions {
 pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), String>;
 
 impl StartOptions {
+    pub(crate) fn bootstrap_limit(&self) -> Duration {
+        self.bootstrap_timeout.unwrap_or(Duration::MAX)
+    }
+
+    /// Checks that a node with these addresses would know whom to ask after it has lost its data.
+    ///
+    /// # Errors
+    /// Fails if [`replace_wiped`](Self::replace_wiped) is set, but `mode` lists no other node.
+    pub fn check_replacement(&self, mode: &BootstrapMode, own: &[Address]) -> Result<(), Configuration> {
+        let has_other = |listed: &[Address]| listed.iter().any(|address| !own.contains(address));
+        match mode {
+            BootstrapMode::Peers(listed) | BootstrapMode::Join(listed) if has_other(listed) => Ok(()),
+            _ if !self.replace_wiped => Ok(()),
+            _ => {
+                let what = "replacing wiped members requires another node in the list of peers or of members to join";
+                Err(Configuration::Invalid { what: what.to_owned() })
+            }
+        }
+    }
+
     /// Validates the options in isolation and returns every problem. Startup fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
         let mut problems = Vec::new();

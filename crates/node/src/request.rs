@@ -21,6 +21,9 @@ pub(crate) const BARRIER: u64 = 1 << 62;
 /// IDs never reach this value.
 pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
 
+/// Like [`RECORD_REQUEST`], for replacing a member.
+pub(crate) const REPLACE_REQUEST: RequestId = RequestId(RECORD_REQUEST.0 + 1);
+
 /// Request ID that makes the state machine load a newer state. Ordinary request IDs never get this high.
 pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
 

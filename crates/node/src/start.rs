@@ -1,9 +1,6 @@
 //! Group startup: registration, bootstrap, recovery, and then the event loop.
 
-use std::{
-    sync::{Arc, atomic::AtomicU64},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
 use coracle_core::{ClusterFormat, ConfigError, GroupId, Index};
 use coracle_replica::{Founder, Replica, Start, recover_node};
@@ -15,7 +12,7 @@ use tracing::Instrument;
 
 use crate::{
     bootstrap::{
-        bootstrap, rejoin,
+        Arrival, bootstrap, rejoin,
         tombstone::{self, Deletion},
     },
     cluster::{
@@ -87,6 +84,11 @@ impl Node {
         run_on(runtime, starting).await
     }
 
+    pub(crate) fn background(&self) -> Background {
+        let Shared { state, transport, inbox, status, .. } = &*self.shared;
+        Background { state: state.clone(), transport: transport.clone(), inbox: inbox.clone(), status: status.clone() }
+    }
+
     /// Stops the node without a leadership transfer or a flush. `TestCluster::crash` also cuts off its disk and
     /// network.
     #[doc(hidden)]
@@ -135,6 +137,7 @@ pub(crate) async fn start_group(
     owner: Owner,
 ) -> Result<Node, StartError> {
     check(&options, &start)?;
+    start.check_replacement(&options.founding, &process.addresses)?;
     let resources = process.resources()?;
     let group = options.group;
     let supported = options.replica.format_max;
@@ -151,24 +154,44 @@ pub(crate) async fn start_group(
     if let Some(metadata) = &start.metadata {
         state.metadata.set(metadata.clone());
     }
+    if start.replace_wiped {
+        state.replacements.enable(options.replica.raft.election_timeout_max);
+    }
     start.control.attach(&state);
     let inbox = Arc::new(Inbox::new(limits(&options)));
     // Dropped on failure, which unregisters the group.
     let registration = process.host.clone().register(state.clone(), inbox.clone())?;
-    let limit = start.bootstrap_timeout.unwrap_or(Duration::MAX);
+    let limit = start.bootstrap_limit();
     let prepared = async {
-        let inferred = start.inferred_machine.map(|kind| MachineId::new(kind, None));
-        match deletion {
-            Some(deletion) => rejoin(&options, limit, deletion, &resources, &state, &process).await?,
-            None => bootstrap(&options, limit, inferred, &resources, &state, &process).await?,
-        }
-        recover_replica(process.identity.node, &options, &resources, machine).await
+        let arrival = match deletion {
+            Some(deletion) => {
+                rejoin(&options, limit, deletion, &resources, &state, &process).await.map(|()| Arrival::New)
+            }
+            None => bootstrap(&options, &start, &resources, &state, &process).await,
+        };
+        let arrival = arrival.inspect_err(log_refusal)?;
+        Ok::<_, StartError>((arrival, recover_replica(process.identity.node, &options, &resources, machine).await?))
     };
-    let (machine, recovered) = tokio::select! {
+    let (arrival, (machine, recovered)) = tokio::select! {
         prepared = prepared => prepared?,
         () = process.closing() => return Err(StartError::Closed),
     };
-    Starting { options, start, process, resources, owner, state, inbox, registration }.run(machine, recovered)
+    let may_be_successor = start.replace_wiped && arrival != Arrival::New;
+    let starting = Starting { options, start, process, resources, owner, state, inbox, registration };
+    let node = starting.run(machine, recovered, arrival)?;
+    if may_be_successor && let Err(error) = Box::pin(node.finish_replacement(limit)).await {
+        node.shutdown().await;
+        return Err(error);
+    }
+    Ok(node)
+}
+
+fn log_refusal(error: &StartError) {
+    match error {
+        StartError::Refused(refusal) => tracing::error!(%refusal, "cannot bootstrap a cluster with the listed peers"),
+        StartError::NotTakenIn(refusal) => tracing::error!(%refusal, "the cluster rejected this node"),
+        _ => {}
+    }
 }
 
 /// Returns the tombstone if the group's replica is deleted. Refuses a new group if the store cannot record any more
@@ -260,7 +283,7 @@ impl Starting {
     }
 
     /// Spawns the event loop, which owns the group's storage from now on.
-    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start) -> Result<Node, StartError> {
+    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start, arrival: Arrival) -> Result<Node, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let transport = process.transport.clone();
@@ -273,13 +296,6 @@ impl Starting {
         inbox.advance(Lifecycle::Running);
         state.observers.publish(Detail::Changes, || Observation::Started);
         state.set_status(status.clone());
-        let background = Background {
-            state: state.clone(),
-            transport: transport.clone(),
-            inbox: inbox.clone(),
-            status: status.clone(),
-        };
-        background.spawn_tasks(&options);
         if let Some(reserve) = start.disk_reserve {
             process.disk_watch.watch(reserve, state.clone(), inbox.clone());
         }
@@ -302,6 +318,7 @@ impl Starting {
             runtime: Handle::current(),
         };
         let node = Node { shared: Arc::new(shared) };
+        node.background().spawn_tasks(&node.shared.options, arrival);
         node.answer_forwarded();
         registration.set_running(node.downgrade());
         let end = End { inbox, state, process, owner, registration, observers: start.observers, stop };

@@ -57,6 +57,7 @@ mod self_repair;
 mod service;
 mod space;
 mod state_in_memory;
+mod swaps;
 mod sync_faults;
 mod syncs;
 mod tls;

@@ -1,6 +1,7 @@
 //! Redis servers are killed during the word count. The counts are exact, or a node stops and reports the reason.
 
 use coracle_tests::{
+    cli::coracle,
     cluster::Cluster,
     demo::WordCount,
     redis::Redis,
@@ -27,6 +28,19 @@ fn start(count: usize) -> (Cluster, Vec<Redis>) {
 fn restart(server: &mut Redis) {
     server.kill();
     server.restart();
+}
+
+#[test]
+fn doctor_checks_a_namespace_in_braces() {
+    require!(has_redis());
+    let server = Redis::start();
+    let mut cluster = Cluster::configured(1, &[], |nodes| nodes[0].storage = Some(server.url("{skiff-redis}")));
+    cluster.cli(&["put", "boat", "coracle"]).expect(0);
+    let id = cluster.id(0);
+    cluster.nodes[0].signal("TERM");
+    cluster.nodes[0].wait();
+    let report = coracle(["doctor", &server.url("skiff-redis")]).expect(0);
+    assert!(report.stdout.contains(&id), "{}", report.stdout);
 }
 
 #[test]

@@ -24,10 +24,14 @@
 //! # }
 //! ```
 
+#[cfg(feature = "conformance")]
+mod adapters;
 mod cluster;
 mod disk;
 mod network;
 mod states;
 
+#[cfg(feature = "conformance")]
+pub use adapters::{check_cluster, check_store, check_transport};
 pub use cluster::{Configured, TestCluster};
 pub use states::replay_fixture;

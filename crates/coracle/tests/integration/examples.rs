@@ -165,3 +165,24 @@ fn prometheus_example_serves_the_metrics_of_the_node_and_of_the_program() {
         thread::sleep(Duration::from_millis(10));
     }
 }
+
+#[cfg(feature = "tcp")]
+#[test]
+fn axum_example_replicates_through_its_http_ports_and_checks_the_token() {
+    let reserved = crate::common::reserve(3);
+    let servers: Vec<_> = reserved.iter().map(|it| it.replace("/ip4/", "").replace("/tcp/", ":")).collect();
+    let start = |at: usize| {
+        let mut command = Command::new(built("axum_peers"));
+        let process =
+            command.env("PEER_TOKEN", "secret").args(servers.iter().cycle().skip(at).take(3)).spawn().unwrap();
+        WebExample { process, servers: vec![servers[at].clone()] }
+    };
+    let nodes = [0, 1, 2].map(start);
+    coracle_wait::wait_until("all nodes listen", || servers.iter().all(|server| TcpStream::connect(server).is_ok()));
+    for (visits, node) in (1..).zip(&nodes) {
+        let response = node.request(0, "POST /visits", "");
+        assert!(response.ends_with(&format!("\r\n\r\n{visits}")), "{response}");
+    }
+    let refused = nodes[0].request(0, "GET /raft", "");
+    assert!(refused.contains(" 401 Unauthorized"), "{refused}");
+}

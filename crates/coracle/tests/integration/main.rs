@@ -28,6 +28,7 @@ mod released;
 mod salvage;
 mod slow_state;
 mod streamed_snapshots;
+mod swaps;
 mod tcp;
 mod test_cluster;
 mod typed;

@@ -13,7 +13,7 @@ use crate::{
     bootstrap::{
         Missing, PROGRESS_INTERVAL, describe,
         form_cluster::{Answered, ask, first_entry},
-        join_cluster::{request_backoff, request_round},
+        join_cluster::{Petition, request_backoff, request_round},
     },
     clock::Clock,
     cluster::bootstrap_state::BootstrapState,
@@ -97,16 +97,13 @@ async fn search(
             }
             Some(SearchStep::Join { members }) => {
                 let members: Vec<Address> = members.iter().filter_map(|text| text.parse().ok()).collect();
-                let round = request_round(state, &*process.transport, &members, role).await;
+                let round = request_round(state, &*process.transport, &members, Petition::Join(role)).await;
                 if let Some(cluster) = round.decided(state, &mut undecided)? {
                     return Ok(Found::Existing(cluster));
                 }
                 sleep(backoff.next_wait()).await;
             }
-            Some(SearchStep::Refuse(refusal)) => {
-                tracing::error!(%refusal, "cannot join or bootstrap a cluster");
-                return Err(refusal.into());
-            }
+            Some(SearchStep::Refuse(refusal)) => return Err(refusal.into()),
             Some(SearchStep::Wait) => sleep(POLL_INTERVAL).await,
             // An invitation was accepted, which ends the search.
             None => future::pending().await,

@@ -56,7 +56,7 @@ pub(super) async fn form_cluster(
                 tracing::info!(cluster = %membership.cluster, "a peer bootstrapped the new cluster");
                 return Ok((first, membership));
             }
-            Step::Refuse(refusal) => return Err(refused(refusal)),
+            Step::Refuse(refusal) => return Err(refusal.into()),
             Step::Wait { until } => {
                 let poll_at = now.plus(POLL_INTERVAL);
                 let until = until.map_or(poll_at, |until| until.min(poll_at));
@@ -112,7 +112,7 @@ fn record_answer(
 ) -> Result<(), StartError> {
     let Ok(Answered { address, answer, mismatch }) = answered else { return Ok(()) };
     if let Some(mismatch) = mismatch {
-        return Err(refused(mismatch));
+        return Err(mismatch.into());
     }
     let now = clock.now();
     state.with_founding(|founding| match answer {
@@ -136,9 +136,4 @@ fn log_progress(own: &[String], missing: &[Missing], suppressed: u64) {
         suppressed,
         "waiting for all peers to respond before bootstrapping the cluster"
     );
-}
-
-fn refused(refusal: FoundingRefusal) -> StartError {
-    tracing::error!(%refusal, "cannot bootstrap a cluster with the listed peers");
-    refusal.into()
 }

@@ -14,6 +14,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
+use tracing::Instrument;
 
 use crate::{
     bootstrap::{
@@ -21,6 +22,7 @@ use crate::{
         join_requests::is_recorded,
         moved::{MovedMembers, find_copy},
         reach,
+        reminder::Reminder,
     },
     cluster::{
         background::Background,
@@ -33,9 +35,8 @@ use crate::{
     },
 };
 
-/// Delay before the first invitation to an inactive member, and the maximum backoff after that.
+/// Delay before the first invitation to an inactive member.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
-const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// Backoff bounds for asking the leader about a promotion.
 const PROMOTION_POLL_MIN: Duration = Duration::from_millis(5);
 const PROMOTION_POLL_MAX: Duration = Duration::from_millis(500);
@@ -77,6 +78,9 @@ pub enum JoinError {
     /// The node may or may not have joined. Check the member list.
     #[error("the outcome of the membership change is unknown")]
     Unknown,
+    /// The text passed to [`Node::join_at`] is not an address.
+    #[error(transparent)]
+    Address(#[from] AddressError),
 }
 
 /// Error from [`Node::wait_until_voter`].
@@ -124,6 +128,15 @@ impl Node {
         };
         self.await_change(index).await;
         Ok(id)
+    }
+
+    /// Like [`Node::join`], but takes an address as the builders do, such as `"/ip4/10.0.0.4/tcp/9490"`.
+    ///
+    /// # Errors
+    /// See [`Node::join`]. Also fails if the address is invalid.
+    pub async fn join_at(&self, address: impl ToString, role: JoinRole) -> Result<NodeId, JoinError> {
+        let address = address.to_string().parse()?;
+        self.join(&address, role).await
     }
 
     async fn join_as_leader(&self, address: &Address, role: JoinRole) -> Result<(NodeId, Index), Failure> {
@@ -286,20 +299,30 @@ fn invite(state: &SharedNodeState, status: &Status, expected: Option<(NodeId, In
 
 impl Background {
     /// Tracks members that have moved and, while this node is the leader, sends the membership to unresponsive members.
-    /// Their own membership may be empty, or so stale that they refuse the leader.
+    /// Their own membership may be empty, or so stale that they refuse the leader. It also replaces wiped members.
     pub(super) async fn look_after_members(mut self, mut moved: MovedMembers) {
         let mut silent: BTreeMap<NodeId, Silence> = BTreeMap::new();
         let mut invitations: JoinSet<()> = JoinSet::new();
+        let mut replacement: JoinSet<()> = JoinSet::new();
         while self.wait(SILENCE_MIN / 2).await {
             while invitations.try_join_next().is_some() {}
             let status = self.status.borrow().clone();
             moved.follow(&self, &status);
             silent.retain(|id, _| status.peers.iter().any(|peer| peer.id == *id && !peer.is_active));
             for peer in status.peers.iter().filter(|peer| !peer.is_active) {
-                let silence = silent.entry(peer.id).or_insert_with(Silence::new);
-                if silence.is_invitation_due() && invitations.len() < status.peers.len() {
+                let new = || Silence { since: Instant::now(), invitations: Reminder::after(SILENCE_MIN) };
+                if silent.entry(peer.id).or_insert_with(new).invitations.is_due()
+                    && invitations.len() < status.peers.len()
+                {
                     invitations.spawn(self.clone().invite_member(status.clone(), peer.id));
                 }
+            }
+            while replacement.try_join_next().is_some() {}
+            let silent_for = |id| silent.get(&id).map_or(Duration::ZERO, |silence| silence.since.elapsed());
+            if replacement.is_empty()
+                && let Some(successor) = self.state.replacements.take_due(&status, silent_for)
+            {
+                replacement.spawn(self.clone().replace_with(successor).in_current_span());
             }
         }
     }
@@ -307,7 +330,8 @@ impl Background {
     async fn invite_member(self, status: Arc<Status>, id: NodeId) {
         let Some(node) = status.membership.node(id).filter(|_| is_recorded(&status, id)) else { return };
         let invite = invite(&self.state, &status, Some((id, node.incarnation)));
-        for address in self.state.moves.addresses(id, Introduction::parse_addresses(&node.addresses)) {
+        let addresses = self.state.moves.addresses(id, Introduction::parse_addresses(&node.addresses));
+        for address in self.state.dial_order(addresses) {
             match inquire(&*self.transport, &address, &invite).await {
                 Ok(InviteAnswer::Accepted { .. }) => return,
                 Ok(InviteAnswer::Refused(refusal)) => {
@@ -321,23 +345,8 @@ impl Background {
     }
 }
 
-/// Invitation schedule for an unresponsive member.
+/// An unresponsive member.
 struct Silence {
-    due: Instant,
-    backoff: Backoff,
-}
-
-impl Silence {
-    fn new() -> Silence {
-        Silence { due: Instant::now() + SILENCE_MIN, backoff: Backoff::new(2 * SILENCE_MIN, SILENCE_MAX) }
-    }
-
-    /// Returns whether an invitation is due. If so, schedules the next one.
-    fn is_invitation_due(&mut self) -> bool {
-        let is_due = Instant::now() >= self.due;
-        if is_due {
-            self.due = Instant::now() + self.backoff.next_wait();
-        }
-        is_due
-    }
+    since: Instant,
+    invitations: Reminder,
 }

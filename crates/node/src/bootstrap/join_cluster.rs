@@ -12,6 +12,7 @@ use crate::{
         Missing, PROGRESS_INTERVAL, describe, inquire_as,
         moved::{START_CHECK_MAX, ask_all, question_for},
         persist::Restored,
+        replace,
     },
     cluster::{
         background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
@@ -30,29 +31,38 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay after the first round, usually long enough for the leader to commit the change.
 const FIRST_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits until a member accepts this node, and returns the cluster ID. In the meantime, `missing` lists the members
-/// that have not decided.
+const NO_REPLACEMENTS: &str = "the leader runs a version that does not replace members";
+
+/// The request that a new node sends to the members.
+#[derive(Clone, Copy)]
+pub(super) enum Petition {
+    Join(JoinRole),
+    /// Take the place of the member at this node's address.
+    Replace,
+}
+
+/// Waits until one of the `members` accepts this node, or a leader invites it, and returns the cluster ID. In the
+/// meantime, `missing` lists the members that have not decided.
 ///
 /// # Errors
 /// Returns the cluster's reason for refusing the node.
 pub(super) async fn join_cluster(
     state: &BootstrapState,
     process: &Process,
-    options: &GroupOptions,
+    members: &[Address],
+    petition: Petition,
     missing: &mut Vec<Missing>,
 ) -> Result<ClusterId, JoinRefusal> {
     state.begin_joining();
     let accepted = async {
-        match &options.founding {
-            BootstrapMode::Join(members) => {
-                request_until_accepted(state, process, members, options.join_role, missing).await
+        if !members.is_empty() {
+            return request_until_accepted(state, process, members, petition, missing).await;
+        }
+        loop {
+            if let Some(suppressed) = process.pacer.progress_log.permit() {
+                tracing::info!(suppressed, "standing by; waiting to be added to a cluster");
             }
-            _ => loop {
-                if let Some(suppressed) = process.pacer.progress_log.permit() {
-                    tracing::info!(suppressed, "standing by; waiting to be added to a cluster");
-                }
-                tokio::time::sleep(PROGRESS_INTERVAL).await;
-            },
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -132,13 +142,13 @@ async fn request_until_accepted(
     state: &BootstrapState,
     process: &Process,
     members: &[Address],
-    role: JoinRole,
+    petition: Petition,
     missing: &mut Vec<Missing>,
 ) -> Result<ClusterId, JoinRefusal> {
     let mut progress_at = Instant::now() + PROGRESS_INTERVAL;
     let mut backoff = request_backoff();
     loop {
-        let round = request_round(state, &*process.transport, members, role).await;
+        let round = request_round(state, &*process.transport, members, petition).await;
         if let Some(cluster) = round.decided(state, missing)? {
             return Ok(cluster);
         }
@@ -173,10 +183,7 @@ impl Round {
                 tracing::info!(cluster = %hint.membership.cluster, "the cluster accepted this node");
                 Ok(Some(state.accepted(hint)))
             }
-            Round::Refused(refusal) => {
-                tracing::error!(%refusal, "the cluster rejected this node");
-                Err(refusal)
-            }
+            Round::Refused(refusal) => Err(refusal),
             Round::Pending(undecided) => {
                 *missing = undecided;
                 Ok(None)
@@ -185,29 +192,40 @@ impl Round {
     }
 }
 
+/// Sends a petition to one member.
+async fn send(
+    state: &BootstrapState,
+    transport: &dyn Transport,
+    to: &Address,
+    petition: Petition,
+) -> Result<JoinAnswer, String> {
+    let Petition::Join(role) = petition else {
+        return replace::send_request(state, transport, to).await?.ok_or_else(|| NO_REPLACEMENTS.to_owned());
+    };
+    let request = JoinRequest {
+        group: state.own.group,
+        record: state.record(role.member_role()),
+        role,
+        cluster_name: state.own.cluster_name.clone(),
+    };
+    Ok(inquire_as(&state.machine, transport, to, &Inquiry::Join(request)).await?.0)
+}
+
 /// Tries each address in turn, following redirects to the leader.
 pub(super) async fn request_round(
     state: &BootstrapState,
     transport: &dyn Transport,
     addresses: &[Address],
-    role: JoinRole,
+    petition: Petition,
 ) -> Round {
     let own = &state.own;
-    let request = JoinRequest {
-        group: own.group,
-        record: state.record(role.member_role()),
-        role,
-        cluster_name: own.cluster_name.clone(),
-    };
-    let inquiry = Inquiry::Join(request);
     let mut missing = Vec::new();
     let mut other_name = None;
     for address in addresses.iter().filter(|address| !own.addresses.contains(&address.to_string())) {
         let mut targets = VecDeque::from([address.clone()]);
         let mut is_redirected = false;
         while let Some(target) = targets.pop_front() {
-            let answer = inquire_as(&state.machine, transport, &target, &inquiry).await;
-            let reason = match answer.map(|(answer, _)| answer) {
+            let reason = match send(state, transport, &target, petition).await {
                 Ok(JoinAnswer::Accepted { cluster, membership, index }) => {
                     return match members(&membership, cluster) {
                         Ok(membership) => Round::Accepted(MembershipHint { index, membership }),
@@ -232,6 +250,9 @@ pub(super) async fn request_round(
             missing.push((target.to_string(), reason));
         }
     }
+    if !missing.is_empty() && missing.iter().all(|(_, reason)| reason == NO_REPLACEMENTS) {
+        return Round::Refused(JoinRefusal::Membership { why: NO_REPLACEMENTS.to_owned() });
+    }
     other_name.map_or(Round::Pending(missing), Round::Refused)
 }
 
@@ -247,11 +268,11 @@ impl Background {
         tokio::select! {
             biased;
             () = joined => {}
-            () = self.repeat_request(mode, role) => {}
+            () = self.repeat_request(mode, Petition::Join(role)) => {}
         }
     }
 
-    async fn repeat_request(mut self, mode: BootstrapMode, role: JoinRole) {
+    pub(super) async fn repeat_request(mut self, mode: BootstrapMode, petition: Petition) {
         let mut reported = None;
         let mut warn_at = Instant::now() + PROGRESS_INTERVAL;
         while self.wait(REQUEST_INTERVAL).await {
@@ -264,7 +285,7 @@ impl Background {
             let mut addresses = mode.addresses();
             let others: Vec<Address> = known.filter(|address| !addresses.contains(address)).collect();
             addresses.extend(others);
-            match request_round(&self.state.bootstrap, &*self.transport, &addresses, role).await {
+            match request_round(&self.state.bootstrap, &*self.transport, &addresses, petition).await {
                 Round::Accepted(hint) => {
                     let is_own = self.state.bootstrap.cluster() == Some(hint.membership.cluster);
                     if is_own && self.state.bootstrap.add_hint(hint) {

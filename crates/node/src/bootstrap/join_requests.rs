@@ -191,7 +191,7 @@ fn has_too_many_silent_learners(membership: &Membership, peers: &[Progress], id:
     membership.node(id).is_none() && silent >= SILENT_LEARNERS_MAX
 }
 
-fn not_yet(reason: &str) -> JoinAnswer {
+pub(crate) fn not_yet(reason: &str) -> JoinAnswer {
     JoinAnswer::NotYet { reason: reason.to_owned() }
 }
 

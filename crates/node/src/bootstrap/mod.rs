@@ -24,7 +24,8 @@
 //! its cluster refuses to start if it is configured to join another. `cluster::bootstrap_state` tracks progress and
 //! answers other nodes in the meantime. On the member side, `invite` implements the operator's calls and the leader's
 //! invitations to unresponsive members, and `join_requests` handles nodes that ask to join. `moved` handles nodes that
-//! come back with their data at new addresses.
+//! come back with their data at new addresses, `readdress` those that keep one of them, and `replace` those that come
+//! back without their data.
 
 mod find_cluster;
 mod form_cluster;
@@ -34,13 +35,16 @@ pub(crate) mod join_requests;
 mod moved;
 pub(crate) mod persist;
 mod reach;
+mod readdress;
+mod reminder;
+pub(crate) mod replace;
 pub(crate) mod side_log;
 pub(crate) mod tombstone;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord, Withdrawal};
+use coracle_core::{ClusterId, Membership, NodeId, NodeRecord, Withdrawal};
 use coracle_replica::{Envelope, FoundingRefusal, Inquiry, Wire, list_differs};
 use coracle_storage::{MachineId, StorageError};
 use coracle_transport::{Address, Transport};
@@ -48,33 +52,47 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::{
-    bootstrap::{find_cluster::Found, moved::MovedMembers, persist::Restored, tombstone::Deletion},
+    bootstrap::{
+        find_cluster::Found, join_cluster::Petition, moved::MovedMembers, persist::Restored, tombstone::Deletion,
+    },
     cluster::{
         background::Background,
         shared_state::{MembershipState, SharedNodeState},
     },
     error::{Configuration, StartError},
     io::resources::Resources,
-    options::{BootstrapMode, DiscoveredNodes, GroupOptions},
+    options::{BootstrapMode, DiscoveredNodes, GroupOptions, StartOptions},
     process::Process,
 };
 
 /// Interval between progress log lines while a bootstrap waits for other nodes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The way in which a node has come to its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// The store already had the cluster.
+    Restarted,
+    /// The node has bootstrapped or joined it.
+    New,
+    /// The node has begun to replace a member.
+    Successor,
+}
+
 /// Restores the node's cluster from the store. If there is none, bootstraps or joins a cluster as configured, and
-/// persists it. `inferred` is the state machine that owns the stored data, in case the store does not record the owner.
+/// persists it.
 ///
 /// # Errors
-/// Returns an error if the peers or the cluster refuse this node, or nothing is decided within `limit`.
+/// Returns an error if the peers or the cluster refuse this node, or nothing is decided within the bootstrap timeout.
 pub(crate) async fn bootstrap(
     options: &GroupOptions,
-    limit: Duration,
-    inferred: Option<MachineId>,
+    start: &StartOptions,
     resources: &Resources,
     state: &Arc<SharedNodeState>,
     process: &Process,
-) -> Result<(), StartError> {
+) -> Result<Arrival, StartError> {
+    let limit = start.bootstrap_limit();
+    let inferred = start.inferred_machine.map(|kind| MachineId::new(kind, None));
     let restored = {
         let state = state.clone();
         resources
@@ -89,14 +107,15 @@ pub(crate) async fn bootstrap(
             return Err(FoundingRefusal::Copied { address, id: own.id }.into());
         }
         join_cluster::check_own_cluster(options, own, &process.transport, &restored).await?;
-        warn_of_ignored_options(options, state, &restored);
+        warn_of_ignored_options(options, start, state, &restored);
+        state.addresses.history.get_or_init(|| restored.addresses);
         if let Some(leader) = restored.contradicted_by {
             state.withdrawal.get_or_init(|| Withdrawal::Contradicted { leader });
         }
         state.set_membership(restored.membership);
         state.set_peers(records(&restored.latest));
         state.bootstrap.complete(restored.cluster, restored.first);
-        return Ok(());
+        return Ok(Arrival::Restarted);
     }
     if let Some(cluster) = state.bootstrap.cluster() {
         let what = format!(
@@ -104,6 +123,24 @@ pub(crate) async fn bootstrap(
         );
         return Err(StorageError::damaged("the log", what).into());
     }
+    match enter(options, limit, resources, state, process).await {
+        Err(refusal) if start.replace_wiped && replace::is_wiped(&refusal) => {
+            let cluster =
+                replace::request_replacement(&state.bootstrap, process, &options.founding, limit, refusal).await?;
+            complete_join(resources, state, cluster, None).await.map(|()| Arrival::Successor)
+        }
+        entered => entered.map(|()| Arrival::New),
+    }
+}
+
+/// Bootstraps or joins a cluster with an empty store.
+async fn enter(
+    options: &GroupOptions,
+    limit: Duration,
+    resources: &Resources,
+    state: &Arc<SharedNodeState>,
+    process: &Process,
+) -> Result<(), StartError> {
     let peers: &[Address] = match &options.founding {
         BootstrapMode::Alone => {
             tracing::info!("no peers configured; bootstrapping a single-node cluster");
@@ -112,7 +149,7 @@ pub(crate) async fn bootstrap(
         BootstrapMode::Peers(peers) => peers,
         BootstrapMode::Join(_) | BootstrapMode::Standby => {
             let cluster = join(options, limit, state, process).await?;
-            return complete_join(options.group, resources, state, cluster, None).await;
+            return complete_join(resources, state, cluster, None).await;
         }
         BootstrapMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, process).await,
     };
@@ -121,7 +158,7 @@ pub(crate) async fn bootstrap(
         Ok(formed) => formed?,
         Err(_) => return Err(timed_out(limit, &state.bootstrap.with_founding(|founding| founding.missing()))),
     };
-    complete_formation(options.group, resources, state, first, &membership).await
+    complete_formation(resources, state, first, &membership).await
 }
 
 /// Brings a deleted replica back. Only an explicit join does so: bootstrapping would silently replace the group's data
@@ -146,7 +183,7 @@ pub(crate) async fn rejoin(
         return Err(Configuration::ReplicaDeleted { group }.into());
     }
     let cluster = join(options, limit, state, process).await?;
-    complete_join(group, resources, state, cluster, Some(deletion)).await
+    complete_join(resources, state, cluster, Some(deletion)).await
 }
 
 /// Joins the cluster that the discovered nodes belong to, or bootstraps a new cluster with them.
@@ -161,10 +198,8 @@ async fn discover(
     let finding = find_cluster::find_cluster(&state.bootstrap, process, nodes, options.join_role);
     match timeout(limit, finding).await {
         Ok(found) => match found? {
-            Found::New(first, membership) => {
-                complete_formation(options.group, resources, state, first, &membership).await
-            }
-            Found::Existing(cluster) => complete_join(options.group, resources, state, cluster, None).await,
+            Found::New(first, membership) => complete_formation(resources, state, first, &membership).await,
+            Found::Existing(cluster) => complete_join(resources, state, cluster, None).await,
         },
         Err(_) => Err(timed_out(limit, &state.bootstrap.missing())),
     }
@@ -172,7 +207,6 @@ async fn discover(
 
 /// Persists a new cluster's first entry, which tells this node the members.
 async fn complete_formation(
-    group: GroupId,
     resources: &Resources,
     state: &SharedNodeState,
     first: Bytes,
@@ -180,9 +214,10 @@ async fn complete_formation(
 ) -> Result<(), StartError> {
     let cluster = membership.cluster;
     let data = first.clone();
+    let own = state.own().clone();
     let machine = state.bootstrap.machine.clone();
     resources
-        .blocking(move |resources| Ok(persist::persist_first_entry(resources, group, &data, cluster, machine)?))
+        .blocking(move |resources| Ok(persist::persist_first_entry(resources, &own, &data, cluster, machine)?))
         .await?;
     state.set_peers(records(membership));
     state.bootstrap.complete(cluster, Some(first));
@@ -207,7 +242,14 @@ async fn join(
         }
         _ => Vec::new(),
     };
-    let joining = join_cluster::join_cluster(&state.bootstrap, process, options, &mut missing);
+    let members = options.founding.addresses();
+    let joining = join_cluster::join_cluster(
+        &state.bootstrap,
+        process,
+        &members,
+        Petition::Join(options.join_role),
+        &mut missing,
+    );
     match timeout(limit, joining).await {
         Ok(joined) => Ok(joined?),
         Err(_) => Err(timed_out(limit, &missing)),
@@ -216,16 +258,16 @@ async fn join(
 
 /// Persists the cluster ID after a join is accepted. The node must not acknowledge anything before that (C2).
 async fn complete_join(
-    group: GroupId,
     resources: &Resources,
     state: &SharedNodeState,
     cluster: ClusterId,
     deletion: Option<Deletion>,
 ) -> Result<(), StartError> {
+    let own = state.own().clone();
     let machine = state.bootstrap.machine.clone();
     let persisting = resources.blocking(move |resources| match deletion {
-        Some(deletion) => Ok(persist::persist_rejoin(resources, group, cluster, machine, deletion)?),
-        None => Ok(persist::persist_join(resources, group, cluster, machine)?),
+        Some(deletion) => Ok(persist::persist_rejoin(resources, &own, cluster, machine, deletion)?),
+        None => Ok(persist::persist_join(resources, &own, cluster, machine)?),
     });
     persisting.await?;
     tracing::info!(%cluster, "joining the cluster");
@@ -257,9 +299,11 @@ fn records(membership: &Membership) -> BTreeMap<NodeId, NodeRecord> {
 }
 
 /// Warns if the options differ from the restored state, since a cluster member ignores them.
-fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, restored: &Restored) {
+fn warn_of_ignored_options(options: &GroupOptions, start: &StartOptions, state: &SharedNodeState, restored: &Restored) {
     let own = state.own();
     match (&options.founding, restored.first_membership()) {
+        // The list stays in the configuration for the day on which the data is lost.
+        _ if start.replace_wiped => {}
         (BootstrapMode::Peers(peers), Some(first)) => {
             let peers: Vec<String> = peers.iter().map(Address::to_string).collect();
             if list_differs(&peers, own.id, &first) {
@@ -283,10 +327,6 @@ fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, rest
         tracing::info!(
             recorded = recorded.addresses.join(", "),
             "this node has moved; announcing its new addresses to the other members"
-        );
-    } else if recorded.addresses != own.addresses || recorded.client_address != own.client_address {
-        tracing::warn!(
-            "this node's addresses differ from its member record; peers and clients will use the recorded addresses until it joins again"
         );
     }
 }
@@ -323,9 +363,9 @@ fn decode_answer<A: Wire>(answer: &[u8]) -> Result<A, String> {
 }
 
 impl Background {
-    pub(crate) fn spawn_tasks(self, options: &GroupOptions) {
+    pub(crate) fn spawn_tasks(self, options: &GroupOptions, arrival: Arrival) {
         let mode = &options.founding;
-        if let BootstrapMode::Join(_) | BootstrapMode::Discover(_) = mode {
+        if matches!(mode, BootstrapMode::Join(_) | BootstrapMode::Discover(_)) && arrival != Arrival::Successor {
             tokio::spawn(self.clone().keep_joining(mode.clone(), options.join_role).in_current_span());
         }
         tokio::spawn(self.look_after_members(MovedMembers::new(mode.clone())).in_current_span());

@@ -17,17 +17,16 @@
 use std::{sync::Arc, time::Duration};
 
 use coracle_core::{Index, Membership, MembershipChange, NodeRecord, Status};
-use coracle_replica::{Answer, Founder, Input, Inquiry, JoinRefusal, Question, conflict};
+use coracle_replica::{Answer, Founder, Inquiry, JoinRefusal, Question, conflict};
 use coracle_transport::{Address, Introduction, Transport};
 use tokio::{
-    sync::oneshot,
     task::JoinSet,
     time::{Instant, timeout},
 };
 use tracing::Instrument;
 
 use crate::{
-    bootstrap::{inquire, reach},
+    bootstrap::{inquire, reach, reminder::Reminder},
     cluster::{
         background::Background,
         moves::{Announced, Claim, same_role, texts},
@@ -36,7 +35,7 @@ use crate::{
     inbox::Control,
     internal::probes,
     options::BootstrapMode,
-    request::{RECORD_REQUEST, Request, Waiter},
+    request::RECORD_REQUEST,
 };
 
 /// Maximum time that unresponsive addresses can delay startup.
@@ -144,17 +143,21 @@ pub(super) struct MovedMembers {
     change: JoinSet<()>,
     /// At most one metadata announcement.
     announcement: JoinSet<()>,
+    /// At most one report that this node's record is outdated.
+    report: JoinSet<()>,
+    /// The schedule for these reports, which an older leader ignores.
+    reports: Option<Reminder>,
 }
 
 impl MovedMembers {
     pub(super) fn new(mode: BootstrapMode) -> MovedMembers {
-        let [checks, search, change, announcement] = [(); 4].map(|()| JoinSet::new());
-        MovedMembers { mode, checks, search, search_at: None, change, announcement }
+        let [checks, search, change, announcement, report] = [(); 5].map(|()| JoinSet::new());
+        MovedMembers { mode, checks, search, search_at: None, change, announcement, report, reports: None }
     }
 
     /// Spawns all work that is due. The tasks are aborted when this value is dropped.
     pub(super) fn follow(&mut self, node: &Background, status: &Arc<Status>) {
-        for tasks in [&mut self.checks, &mut self.search, &mut self.change, &mut self.announcement] {
+        for tasks in [&mut self.checks, &mut self.search, &mut self.change, &mut self.announcement, &mut self.report] {
             while tasks.try_join_next().is_some() {}
         }
         for claim in node.state.moves.begin_checks() {
@@ -168,13 +171,15 @@ impl MovedMembers {
         let metadata = &node.state.metadata;
         if status.leader != Some(status.id) {
             metadata.forget_announcements();
+            node.state.addresses.take_outdated();
         }
+        self.report_own_record(node, status);
         let lacks_metadata = metadata.is_missing(status.id, &status.membership);
         self.search_at.take_if(|_| status.leader.is_some());
         match status.leader {
             Some(leader) if leader == status.id => {
-                let has_changes =
-                    has_moved || node.state.moves.is_any() || lacks_metadata || metadata.has_announcements();
+                let has_addresses = has_moved || node.state.moves.is_any() || node.state.addresses.is_any_outdated();
+                let has_changes = has_addresses || lacks_metadata || metadata.has_announcements();
                 if self.change.is_empty() && has_changes {
                     self.change.spawn(node.clone().record_changes(status.clone()).in_current_span());
                 }
@@ -195,6 +200,23 @@ impl MovedMembers {
                     self.search.spawn(search.in_current_span());
                 }
             }
+        }
+    }
+
+    /// Prompts the leader, which may be this node, to update a record that differs from this node's configuration.
+    fn report_own_record(&mut self, node: &Background, status: &Status) {
+        let is_outdated = node.state.has_outdated_record(&status.membership) && !node.has_moved(status);
+        let Some(leader) = status.leader.filter(|_| is_outdated) else {
+            self.reports = None;
+            return;
+        };
+        if !self.report.is_empty() || !self.reports.get_or_insert_with(|| Reminder::after(Duration::ZERO)).is_due() {
+            return;
+        }
+        if leader == status.id {
+            node.state.addresses.mark_outdated(leader);
+        } else {
+            self.report.spawn(node.clone().report_outdated_record(leader).in_current_span());
         }
     }
 }
@@ -247,13 +269,17 @@ impl Background {
     /// metadata.
     async fn record_changes(self, status: Arc<Status>) {
         let mut set = Vec::new();
+        let outdated = self.state.addresses.take_outdated();
         for member in &status.membership.nodes {
             let Some(role) = same_role(member.role) else { continue };
-            let moved = if member.id == status.id {
+            let mut moved = if member.id == status.id {
                 self.own_addresses(&status, member).await
             } else {
                 self.new_addresses(&status, member).await
             };
+            if moved.is_none() && outdated.contains(&member.id) {
+                moved = self.configured_addresses(member).await;
+            }
             let Some((addresses, client_address)) = moved else { continue };
             let record = NodeRecord { addresses, client_address, role, ..member.clone() };
             // Skip the check against other members' addresses, since members may have swapped addresses.
@@ -279,12 +305,8 @@ impl Background {
             return;
         }
         probes::MEMBER_RECORDS.widen();
-        let (waiter, outcome) = oneshot::channel();
-        let change = MembershipChange { set, remove: Vec::new() };
-        let input = Input::ChangeMembership { request: RECORD_REQUEST, change };
-        self.inbox.push_requests([Request { id: RECORD_REQUEST, input, waiter: Waiter::One(waiter) }]);
-        match outcome.await {
-            Ok(Ok(_)) => {
+        match self.change_membership(RECORD_REQUEST, MembershipChange { set, remove: Vec::new() }).await {
+            Ok(_) => {
                 if !moved.is_empty() {
                     tracing::info!(members = moved.join("; "), "updated member addresses");
                 }
@@ -293,8 +315,7 @@ impl Background {
                 }
             }
             // This node or the next leader retries soon.
-            Ok(Err(error)) => tracing::debug!(%error, "cannot update member records; will retry"),
-            Err(_) => {}
+            Err(error) => tracing::debug!(%error, "cannot update member records; will retry"),
         }
     }
 

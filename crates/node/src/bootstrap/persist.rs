@@ -15,7 +15,7 @@ use crate::{
         side_log::{SideLog, read_entry, replacing_batch},
         tombstone::Deletion,
     },
-    cluster::shared_state::MembershipState,
+    cluster::{addresses::AddressHistory, shared_state::MembershipState},
     error::{Configuration, StartError},
     io::{identity::format_log, resources::Resources},
 };
@@ -30,6 +30,7 @@ pub(super) struct Restored {
     pub(super) membership: MembershipState,
     /// The leader that has contradicted this replica (C36).
     pub(super) contradicted_by: Option<NodeId>,
+    pub(super) addresses: AddressHistory,
 }
 
 impl Restored {
@@ -67,24 +68,32 @@ pub(super) fn restore(
     }
     let cluster = restore_cluster(resources, own, &recovered)?;
     // Record nothing if the owner is unknown: a wrong record would lock out the right state machine.
-    let first = complete_side_log(&*log, own.group, &recovered, &side, owner.map(|_| machine.clone()))?;
+    let SideLog { first, addresses, .. } =
+        complete_side_log(&*log, own, &recovered, &side, owner.map(|_| machine.clone()))?;
     let membership = membership_state(own.id, own.incarnation, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     let contradicted_by = side.contradicted_by(cluster);
-    Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership, contradicted_by }))
+    let latest = latest.ok_or_else(no_membership)?;
+    Ok(Some(Restored { cluster, first, latest, membership, contradicted_by, addresses }))
+}
+
+/// Returns the side log of a node that is new to its cluster.
+fn new_side_log(own: &Founder, machine: MachineId) -> SideLog {
+    SideLog { machine: Some(machine), addresses: AddressHistory::default().with(own), ..SideLog::default() }
 }
 
 /// Persists a new cluster's first entry, overwriting any entry in the side log. A crash between the two log writes can
 /// leave an entry there that no peer has received.
 pub(super) fn persist_first_entry(
     resources: &Resources,
-    group: GroupId,
+    own: &Founder,
     first: &Bytes,
     cluster: ClusterId,
     machine: MachineId,
 ) -> Result<(), StorageError> {
     let log = format_log(&resources.store, &resources.identity);
-    let side = SideLog { first: Some(first.clone()), machine: Some(machine), ..SideLog::default() };
+    let group = own.group;
+    let side = SideLog { first: Some(first.clone()), ..new_side_log(own, machine) };
     let entry = Entry { kind: EntryKind::Membership, data: first.clone() };
     log.write(&[side.batch(group), replacing_batch(group, vec![entry])])?;
     persist_cluster(resources, group, cluster)
@@ -93,29 +102,30 @@ pub(super) fn persist_first_entry(
 /// Persists the ID of the joined cluster in the base of an otherwise empty log.
 pub(super) fn persist_join(
     resources: &Resources,
-    group: GroupId,
+    own: &Founder,
     cluster: ClusterId,
     machine: MachineId,
 ) -> Result<(), StorageError> {
+    let group = own.group;
     let Recovered { base, hard_state, .. } = Recovered::joining(cluster);
     let batch = LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) };
-    let side = SideLog { machine: Some(machine), ..SideLog::default() };
-    resources.store.log().write(&[side.batch(group), batch])?;
+    resources.store.log().write(&[new_side_log(own, machine).batch(group), batch])?;
     persist_cluster(resources, group, cluster)
 }
 
 /// Persists the cluster that a deleted replica joins, with a hard state that sets it apart from its former self (C32).
 pub(super) fn persist_rejoin(
     resources: &Resources,
-    group: GroupId,
+    own: &Founder,
     cluster: ClusterId,
     machine: MachineId,
     deletion: Deletion,
 ) -> Result<(), StorageError> {
+    let group = own.group;
     // The replica counts as deleted until its log is written, so write the log last.
     persist_cluster(resources, group, cluster)?;
     let log = resources.store.log();
-    log.write(&[SideLog { machine: Some(machine), deletion: Some(deletion), ..SideLog::default() }.batch(group)])?;
+    log.write(&[SideLog { deletion: Some(deletion), ..new_side_log(own, machine) }.batch(group)])?;
     let Recovered { base, hard_state, .. } = deletion.tombstone.rejoin(cluster);
     log.write(&[LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) }])
 }
@@ -147,16 +157,17 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
     Ok(first.cluster)
 }
 
-/// Returns the cluster's first entry. Backfills the side log with `machine`, and with that entry if the group's log
-/// still holds it.
+/// Adds `machine` and the node's addresses to the side log, and the cluster's first entry if the group's log still
+/// holds it.
 fn complete_side_log(
     log: &dyn LogStore,
-    group: GroupId,
+    own: &Founder,
     recovered: &RecoveredLog,
     stored: &SideLog,
     machine: Option<MachineId>,
-) -> Result<Option<Bytes>, StorageError> {
-    let mut side = SideLog { first: stored.first.clone(), machine, ..*stored };
+) -> Result<SideLog, StorageError> {
+    let group = own.group;
+    let mut side = SideLog { first: stored.first.clone(), machine, addresses: stored.addresses.with(own), ..*stored };
     if side.first.is_none() && recovered.base.index == Index::ZERO && recovered.last_index > Index::ZERO {
         let first = read_entry(log, group, Index(1))?;
         side.first = first.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data);
@@ -165,12 +176,12 @@ fn complete_side_log(
         match log.write(&[side.batch(group)]) {
             // A node with a full disk still serves reads.
             Err(error @ StorageError::Full { .. }) => {
-                tracing::warn!(%error, "cannot record the state machine and the first log entry; will retry at the next start");
+                tracing::warn!(%error, "cannot record the state machine, the addresses and the first log entry; will retry at the next start");
             }
             written => written?,
         }
     }
-    Ok(side.first)
+    Ok(side)
 }
 
 /// Repairs the first log entry from the side log if only that copy is intact (C19). Returns whether it was repaired.

@@ -1,5 +1,6 @@
 //! A group's side log, which is never compacted. It holds a copy of the cluster's first entry, the state machine that
-//! owns the data (C28), a leader's contradiction (C36), and a deleted replica's tombstone (C32).
+//! owns the data (C28), a leader's contradiction (C36), a deleted replica's tombstone (C32), and the addresses that
+//! the node has been configured with.
 //!
 //! Any entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
@@ -9,7 +10,10 @@ use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 use serde::{Deserialize, Serialize};
 
-use crate::{bootstrap::tombstone::Deletion, options::SIDE_LOGS};
+use crate::{bootstrap::tombstone::Deletion, cluster::addresses::AddressHistory, options::SIDE_LOGS};
+
+/// Index of the node's addresses, which is beyond the entries that older versions read. Empty no-ops fill any gap.
+const ADDRESSES_INDEX: Index = Index(4);
 
 /// Returns the state machine that the store records as the owner of the group's data. Returns `None` if the data was
 /// written by an older version or restored from a backup, or if the record is corrupt.
@@ -65,6 +69,7 @@ pub(super) struct SideLog {
     pub(super) machine: Option<MachineId>,
     pub(super) contradiction: Option<Contradiction>,
     pub(super) deletion: Option<Deletion>,
+    pub(super) addresses: AddressHistory,
 }
 
 impl SideLog {
@@ -72,7 +77,8 @@ impl SideLog {
     pub(super) fn read(log: &dyn LogStore, group: GroupId) -> Result<SideLog, StorageError> {
         let side = GroupId(group.0 | SIDE_LOGS);
         let mut found = SideLog::default();
-        for index in 1..=log.recover(side, 0)?.last_index.0.min(3) {
+        let last_index = log.recover(side, 0)?.last_index.0;
+        for index in 1..=last_index.min(ADDRESSES_INDEX.0 - 1) {
             match read_entry(log, side, Index(index))? {
                 Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),
                 Some(Entry { kind: EntryKind::Noop, data }) => match Deletion::decode(&data) {
@@ -82,6 +88,11 @@ impl SideLog {
                 Some(Entry { data, .. }) => found.machine = MachineId::decode(&data).ok(),
                 None => {}
             }
+        }
+        if last_index >= ADDRESSES_INDEX.0
+            && let Some(entry) = read_entry(log, side, ADDRESSES_INDEX)?
+        {
+            found.addresses = AddressHistory::decode(&entry.data).unwrap_or_default();
         }
         Ok(found)
     }
@@ -98,8 +109,14 @@ impl SideLog {
         let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
         let no_op = |data| Entry { kind: EntryKind::Noop, data };
         let no_ops = [self.contradiction.map(|it| it.encode()), self.deletion.map(|it| it.encode())];
-        let entries = first.into_iter().chain(machine).chain(no_ops.into_iter().flatten().map(no_op));
-        replacing_batch(GroupId(group.0 | SIDE_LOGS), entries.collect())
+        let mut entries: Vec<Entry> = first.into_iter().chain(machine).collect();
+        let no_ops = no_ops.into_iter().flatten().map(no_op);
+        let has_addresses = self.addresses != AddressHistory::default();
+        if has_addresses {
+            entries.resize(ADDRESSES_INDEX.0 as usize - 1 - no_ops.clone().count(), no_op(Bytes::new()));
+        }
+        entries.extend(no_ops.chain(has_addresses.then(|| no_op(self.addresses.encode()))));
+        replacing_batch(GroupId(group.0 | SIDE_LOGS), entries)
     }
 }
 
@@ -116,4 +133,33 @@ pub(super) fn replacing_batch(group: GroupId, entries: Vec<Entry>) -> LogBatch {
 pub(super) fn read_entry(log: &dyn LogStore, group: GroupId, index: Index) -> Result<Option<Entry>, StorageError> {
     let LogRead::Entries(runs) = log.read(group, index, index, usize::MAX)? else { return Ok(None) };
     Ok(runs.first().and_then(|run| run.entries().first()).cloned())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_storage::Store;
+    use coracle_storage_memory::MemoryStore;
+
+    use super::*;
+    use crate::tests::{founder, machine};
+
+    #[test]
+    fn c26_addresses_follow_the_three_entries_that_older_versions_read() {
+        let log = MemoryStore::new().log();
+        let group = GroupId(1);
+        let addresses = AddressHistory::default().with(&founder(1, 1));
+        let contradiction = Contradiction { cluster: ClusterId(1), leader: NodeId(2) };
+        for contradiction in [None, Some(contradiction)] {
+            let written =
+                SideLog { machine: Some(machine()), contradiction, addresses: addresses.clone(), ..SideLog::default() };
+            log.write(&[written.batch(group)]).unwrap();
+            let read = SideLog::read(&*log, group).unwrap();
+            assert_eq!(
+                (read.contradicted_by(ClusterId(1)), &read.addresses),
+                (contradiction.map(|it| it.leader), &addresses)
+            );
+            let last_read = read_entry(&*log, GroupId(group.0 | SIDE_LOGS), Index(3)).unwrap().unwrap();
+            assert_eq!(last_read.data, contradiction.map(|it| it.encode()).unwrap_or_default());
+        }
+    }
 }

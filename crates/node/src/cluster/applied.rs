@@ -7,7 +7,7 @@ use coracle_core::{ClusterId, GroupId, Index, NodeId};
 
 use super::request_header::Tag;
 
-/// Requests a member's applied index or its report, depending on the tag. Older versions send an empty answer.
+/// A request about one member, such as for its applied index or its report. Older versions send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemberQuestion {
     pub(crate) group: GroupId,

@@ -2,16 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use coracle_core::Status;
+use coracle_core::{MembershipChange, Status};
+use coracle_replica::{Input, RequestError, RequestId};
 use coracle_transport::Transport;
 use tokio::{
-    sync::watch,
+    sync::{oneshot, watch},
     time::{sleep, timeout},
 };
 
 use crate::{
     cluster::shared_state::{Activity, MembershipState, SharedNodeState},
     inbox::Inbox,
+    request::{Outcome, Request, Waiter},
 };
 
 /// Maximum sleep for a hibernating leader's tasks while a member is unresponsive.
@@ -38,6 +40,7 @@ impl Background {
         // Subscribe before checking, so that no change is missed.
         let claimed = state.moves.claimed.notified();
         let changed = state.metadata.changed.notified();
+        let requested = state.record_work.notified();
         if !self.has_record_work() {
             // A silent member may need an invitation before it can accept the leader, let alone wake it.
             let has_silent_peer = self.status.borrow().peers.iter().any(|peer| !peer.is_active);
@@ -46,23 +49,34 @@ impl Background {
                 _ = activity.wait_for(|activity| matches!(activity, Activity::Awake | Activity::Ended)) => {}
                 () = claimed => {}
                 () = changed => {}
+                () = requested => {}
             }
         }
         state.activity() != Activity::Ended
     }
 
-    /// Returns whether a member is joining, has moved or has new metadata.
+    /// Returns whether a member is joining, is being replaced, or has new addresses or metadata.
     fn has_record_work(&self) -> bool {
         let state = &self.state;
         let status = self.status.borrow().clone();
         state.membership() == MembershipState::Joining
             || state.moves.is_pending()
-            || self.has_moved(&status)
+            || state.has_outdated_record(&status.membership)
+            || state.addresses.is_any_outdated()
+            || state.replacements.is_requested()
             || state.metadata.has_announcements()
             || state.metadata.is_missing(status.id, &status.membership)
     }
 
-    /// Returns whether the membership lists different addresses for this node.
+    /// Proposes a membership change, which the event loop drops if the membership has changed in the meantime.
+    pub(crate) async fn change_membership(&self, request: RequestId, change: MembershipChange) -> Outcome {
+        let (waiter, outcome) = oneshot::channel();
+        let input = Input::ChangeMembership { request, change };
+        self.inbox.push_requests([Request { id: request, input, waiter: Waiter::One(waiter) }]);
+        outcome.await.unwrap_or(Err(RequestError::Unknown))
+    }
+
+    /// Returns whether the membership lists none of this node's addresses.
     pub(crate) fn has_moved(&self, status: &Status) -> bool {
         let own = self.state.own();
         let record = status.membership.node(own.id);

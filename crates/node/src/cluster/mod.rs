@@ -1,5 +1,6 @@
 //! A node's view of its cluster, and the requests that members exchange outside the Raft log.
 
+pub(crate) mod addresses;
 pub(crate) mod applied;
 pub(crate) mod background;
 pub(crate) mod bootstrap_control;

@@ -13,6 +13,9 @@ pub(crate) enum Tag {
     Node = 0xa6,
     Removal = 0xa7,
     Report = 0xa8,
+    OutdatedRecord = 0xa9,
+    Addresses = 0xaa,
+    Replace = 0xab,
 }
 
 impl Tag {
@@ -39,8 +42,9 @@ mod tests {
 
     #[test]
     fn c26_headers_keep_the_bytes_of_0_1_3_and_do_not_overlap() {
-        let tags = [Applied, Metadata, LoadedState, Application, Node, Removal, Report];
-        for (tag, byte) in tags.into_iter().zip([0xa1, 0xa2, 0xa3, 0xa4, 0xa6, 0xa7, 0xa8]) {
+        let tags =
+            [Applied, Metadata, LoadedState, Application, Node, Removal, Report, OutdatedRecord, Addresses, Replace];
+        for (tag, byte) in tags.into_iter().zip([0xa1, 0xa2, 0xa3, 0xa4, 0xa6, 0xa7, 0xa8, 0xa9, 0xaa, 0xab]) {
             let request = tag.encode(&[0x0102], b"x");
             assert_eq!(request[..], [byte, 2, 1, 0, 0, 0, 0, 0, 0, b'x']);
             assert_eq!(tag.decode::<1>(&request[..8]), None);

@@ -10,10 +10,12 @@ use coracle_replica::Founder;
 use coracle_storage::MachineId;
 use coracle_transport::{Address, GroupHello, LogLimit, Refusal, links::LOG_INTERVAL};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::{
+    bootstrap::replace::Replacements,
     cluster::{
+        addresses::AddressUpdates,
         applied::MemberQuestion,
         bootstrap_state::BootstrapState,
         format_support::FormatSupport,
@@ -35,6 +37,7 @@ use crate::{
 };
 
 pub(crate) struct SharedNodeState {
+    pub(crate) addresses: AddressUpdates,
     pub(crate) bootstrap: BootstrapState,
     pub(crate) connections: Connections,
     pub(crate) observers: Arc<ObserverList>,
@@ -45,6 +48,9 @@ pub(crate) struct SharedNodeState {
     pub(crate) moves: Moves,
     /// Rate limits log lines about moved members and copies.
     pub(crate) moved_log: LogLimit,
+    /// Notified when a member record needs attention, which wakes a hibernating group's background task.
+    pub(crate) record_work: Notify,
+    pub(crate) replacements: Replacements,
     pub(crate) state_questions: StateQuestions,
     pub(crate) symptoms: Mutex<Symptoms>,
     pub(crate) activity: watch::Sender<Activity>,
@@ -117,6 +123,7 @@ impl SharedNodeState {
     ) -> SharedNodeState {
         let state = State { format: 1, ..State::default() };
         SharedNodeState {
+            addresses: AddressUpdates::default(),
             bootstrap: BootstrapState::new(own, machine, cluster, formats),
             connections: Connections::default(),
             observers,
@@ -126,6 +133,8 @@ impl SharedNodeState {
             meter: Meter::default(),
             moves: Moves::default(),
             moved_log: LogLimit::new(1, LOG_INTERVAL),
+            record_work: Notify::new(),
+            replacements: Replacements::default(),
             state_questions: StateQuestions::default(),
             symptoms: Mutex::default(),
             activity: watch::Sender::new(Activity::Awake),
@@ -229,7 +238,7 @@ impl SharedNodeState {
     /// Returns the addresses at which a member may respond: its new addresses if it has moved, then the recorded
     /// addresses.
     pub(crate) fn possible_addresses(&self, node: NodeId) -> Vec<Address> {
-        self.moves.addresses(node, self.addresses_of(node))
+        self.dial_order(self.moves.addresses(node, self.addresses_of(node)))
     }
 
     /// Checks whether a process may act as an admitted node: it may have moved, or be a copy.

@@ -25,6 +25,7 @@ use coracle_transport::Transport;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
+    bootstrap::replace,
     clock::Clock,
     cluster::{known_peers::KnownPeers, moves::is_current, shared_state::SharedNodeState},
     error::StopReason,
@@ -47,7 +48,7 @@ use crate::{
     options::GroupOptions,
     pacing::Pacer,
     process::Process,
-    request::{Outcome, OutcomeQueue, RECORD_REQUEST, RESCUE, Request, is_barrier},
+    request::{Outcome, OutcomeQueue, RECORD_REQUEST, REPLACE_REQUEST, RESCUE, Request, is_barrier},
 };
 
 /// Minimum interval between status updates. Events publish the status immediately.
@@ -266,7 +267,9 @@ impl EventLoop {
             return;
         }
         if is_silent {
-            tracing::warn!("stopped sending to peers: another process may have taken over the store");
+            tracing::warn!(
+                "stopped sending to peers: cannot confirm that this process owns its store; is the storage server down?"
+            );
         } else {
             tracing::info!("resumed sending to peers: the store still belongs to this process");
         }
@@ -278,7 +281,7 @@ impl EventLoop {
                 if self.replica.raft().withdrawal().is_some() && id.0 & RESCUE == 0 {
                     return waiter.complete(Err(RequestError::Rejected(RejectReason::Withdrawn)));
                 }
-                if id == RECORD_REQUEST && !self.is_current(&input) {
+                if matches!(id, RECORD_REQUEST | REPLACE_REQUEST) && !self.is_current(&input) {
                     return waiter.complete(Err(RequestError::Rejected(RejectReason::ChangeInProgress)));
                 }
                 let pending = PendingRequest::new(waiter, &input, now);
@@ -366,7 +369,8 @@ impl EventLoop {
     /// Returns whether a member record update still matches the effective membership. Only this task can check that
     /// without racing against other changes.
     fn is_current(&self, input: &Input) -> bool {
-        let Input::ChangeMembership { change, .. } = input else { return true };
+        let Input::ChangeMembership { change, request } = input else { return true };
+        let is_current = if *request == REPLACE_REQUEST { replace::is_current } else { is_current };
         is_current(change, &self.replica.status().membership)
     }
 

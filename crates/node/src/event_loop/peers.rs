@@ -46,7 +46,7 @@ impl EventLoop {
     }
 
     pub(super) fn transport_peer(&self, node: &NodeRecord) -> Peer {
-        let addresses = self.state.moves.addresses(node.id, parse_addresses(node));
+        let addresses = self.state.dial_order(self.state.moves.addresses(node.id, parse_addresses(node)));
         Peer { group: self.state.group(), id: node.id, incarnation: node.incarnation, addresses }
     }
 

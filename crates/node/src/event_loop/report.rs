@@ -206,6 +206,7 @@ fn observation(event: &NodeEvent) -> Observation {
         | NodeEvent::CommandSkipped { .. }
         | NodeEvent::Replica(Event::Irreparable { .. } | Event::Withdrew(_)) => Observation::Error(event.clone()),
         NodeEvent::Removed
+        | NodeEvent::ReplacingMember { .. }
         | NodeEvent::QuorumLost
         | NodeEvent::SnapshotGivenUp { .. }
         | NodeEvent::StateFailing(_)

@@ -106,18 +106,6 @@ impl Node {
         self.await_status(|status| status.membership_index >= index).await;
     }
 
-    /// Removes a member, which may be this node or the leader. A leader transfers leadership before it leaves.
-    /// Works on any member, like [`Node::change_membership`].
-    ///
-    /// Returns once the request is committed. A voter is listed as `retiring` until the remaining voters have completed
-    /// the change.
-    ///
-    /// # Errors
-    /// See [`Node::change_membership`].
-    pub async fn leave(&self, id: NodeId) -> Result<Index, RequestError> {
-        self.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await
-    }
-
     /// Takes a snapshot and compacts the log as far as the snapshot is durable. Returns the last index in the snapshot.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ mod backup;
 mod diagnose;
 pub(crate) mod forward;
 mod inspect;
+pub(crate) mod leave;
 pub(crate) mod members;
 pub(crate) mod ping;
 pub(crate) mod pipeline;

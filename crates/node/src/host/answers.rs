@@ -8,6 +8,7 @@ use coracle_replica::{AnswerState, Envelope, Inquiry, InviteAnswer, JoinAnswer, 
 use coracle_storage::MachineId;
 
 use crate::{
+    bootstrap::{join_requests::not_yet, replace::ReplaceRequest},
     cluster::{
         applied::{CLOCK_QUESTION, MemberQuestion, encode_answer, encode_clock},
         member_requests::MemberRequest,
@@ -48,6 +49,17 @@ impl GroupHost {
             let report = |hosted: HostedGroup| Some(hosted.state.report(&*hosted.state.status_for(question)?));
             return self.hosted(question.group).and_then(report).map(|report| report.encode()).unwrap_or_default();
         }
+        if let Some(question) = MemberQuestion::decode(Tag::Addresses, &question) {
+            let hosted = self.hosted(question.group).filter(|hosted| hosted.state.status_for(question).is_some());
+            return hosted.map(|hosted| hosted.state.configured().encode()).unwrap_or_default();
+        }
+        if let Some(report) = MemberQuestion::decode(Tag::OutdatedRecord, &question) {
+            self.hosted(report.group).inspect(|hosted| hosted.state.note_outdated_record(report));
+            return Bytes::new();
+        }
+        if let Some(([], request)) = Tag::Replace.decode(&question) {
+            return ReplaceRequest::decode(request).map(|it| self.answer_successor(it).encode()).unwrap_or_default();
+        }
         if let Some(announcement) = Announcement::decode(question.clone()) {
             let hosted = self.hosted(announcement.group);
             let is_accepted = hosted.is_some_and(|hosted| hosted.state.accept_metadata(announcement));
@@ -61,6 +73,13 @@ impl GroupHost {
             Ok(envelope) => self.answer_inquiry(envelope).encode(),
             Err(_) => self.answer_inquiry(Envelope { machine: None, message: question }).message,
         }
+    }
+
+    /// Always answers, because an empty answer means that this process runs an older version.
+    fn answer_successor(&self, request: ReplaceRequest) -> JoinAnswer {
+        let answer =
+            |hosted: HostedGroup| Some(hosted.state.answer_successor(&*hosted.state.status()?, request.clone()));
+        self.hosted(request.group).and_then(answer).unwrap_or_else(|| not_yet("the node is starting, or has no data"))
     }
 
     fn standing(&self, group: GroupId, cluster: ClusterId, node: NodeId) -> Option<Standing> {

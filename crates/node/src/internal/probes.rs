@@ -5,6 +5,8 @@ coracle_storage::internal::simulator::declare_probes! {
     OFFLOADED_EFFECT: Gap;
     /// A leader has built new member records from a membership that may change before they are proposed.
     MEMBER_RECORDS: Gap;
+    /// A leader has found a successor at a member's address, and the member may return or move before the change.
+    SUCCESSOR_CHECKED: Gap;
     /// A replica's removal is confirmed, and the node may be added again before the replica stops.
     REPLICA_DELETION: Gap;
     /// A group's last member is about to stop it, and another node may join first.

@@ -66,6 +66,13 @@ pub enum NodeEvent {
         /// The difference, and how to fix it.
         reason: String,
     },
+    /// This leader has begun to replace a member that has lost its data with the empty node at its address.
+    ReplacingMember {
+        /// The member, which leaves once its successor has caught up.
+        member: NodeId,
+        /// The new node.
+        successor: NodeId,
+    },
 }
 
 /// A failed [`ExternalState`](crate::ExternalState) call that is being retried.

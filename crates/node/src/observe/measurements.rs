@@ -111,6 +111,8 @@ pub struct NodeMeasurements {
     pub snapshots_installed: u64,
     /// Rebuilds started because this node's state was corrupt.
     pub state_rebuilds: u64,
+    /// Replacements of wiped members that this node has begun as the leader.
+    pub member_replacements: u64,
 }
 
 /// Histogram that one thread can read while another records samples.
@@ -153,6 +155,7 @@ pub(crate) struct Meter {
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_installed: AtomicU64,
     pub(crate) state_rebuilds: AtomicU64,
+    pub(crate) member_replacements: AtomicU64,
     pub(crate) is_rebuilding: AtomicBool,
     write_micros: AtomicU64,
 }
@@ -188,6 +191,7 @@ impl Meter {
             snapshots_sent: self.snapshots_sent.load(Relaxed),
             snapshots_installed: self.snapshots_installed.load(Relaxed),
             state_rebuilds: self.state_rebuilds.load(Relaxed),
+            member_replacements: self.member_replacements.load(Relaxed),
         }
     }
 }

@@ -64,6 +64,10 @@ pub(crate) struct ServeArgs {
     /// them
     #[arg(long, alias = "founders", value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
     pub(crate) bootstrap_expect: Option<u16>,
+    /// If this node has lost its data, replace the member at its address instead of failing. Set it on all nodes, with
+    /// --peers or --join
+    #[arg(long)]
+    pub(crate) replace_wiped: bool,
     /// Node name, shown in logs, `coracle status` and the dashboard, and accepted in place of its ID. Default: the host
     /// name
     #[arg(long, value_name = "NAME", value_parser = parse::node_name)]
@@ -136,7 +140,8 @@ pub(crate) struct ServeArgs {
     /// Node metadata, such as rack=7, visible to all members and in `coracle members`. Default: keep the current value
     #[arg(long, value_name = "TEXT")]
     pub(crate) metadata: Option<String>,
-    /// Listen address for peers, if different from ADDRESS. Uses TLS if ADDRESS does
+    /// Listen address for peers, if different from ADDRESS. Uses its protocol; with several protocols, give one
+    /// for each ADDRESS, in the same order
     #[arg(long, value_name = "IP:PORT", value_parser = parse::socket)]
     pub(crate) bind: Vec<SocketAddr>,
     /// Allow plaintext connections on non-loopback addresses: from clients unless --api-tls is set, and with peers

@@ -92,21 +92,22 @@ pub(super) async fn restored_once(args: &ServeArgs, node: &Node) -> Outcome {
 pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
     let kind = |address: &Address| (address.is_tls(), matches!(address.route(), Route::Grpc { .. }));
     let Some((first, others)) = args.addresses.split_first() else { return Ok(Vec::new()) };
-    let (is_tls, is_grpc) = kind(first);
-    let other = others.iter().find(|other| kind(other) != (is_tls, is_grpc));
-    if let (Some(_), Some(other)) = (args.bind.first(), other) {
+    let other = others.iter().find(|other| kind(other) != kind(first));
+    let is_paired = args.bind.len() == args.addresses.len();
+    if let (Some(_), Some(other)) = (args.bind.first().filter(|_| !is_paired), other) {
         let text = format!("--bind is ambiguous: {first} and {other} use different protocols");
         // The empty list also overrides a file.
         let without = args.written.command(&["bind"], &["--bind="]);
         return Err(Failure::new(Code::Usage, text)
-            .steps("Use the same protocol for all addresses, or omit --bind:", [without]));
+            .steps("Give one --bind for each address, in the same order, or omit --bind:", [without]));
     }
-    let bind = |bind: &SocketAddr| {
+    let bind = |(at, bind): (usize, &SocketAddr)| {
+        let (is_tls, is_grpc) = kind(if is_paired { &args.addresses[at] } else { first });
         let address = Address::from(*bind);
         let address = if is_grpc { address.over_grpc() } else { address };
         if is_tls { address.over_tls() } else { address }
     };
-    Ok(args.bind.iter().map(bind).collect())
+    Ok(args.bind.iter().enumerate().map(bind).collect())
 }
 
 /// Returns the number of entries that a compaction keeps. It must be below the compaction threshold, or the log would

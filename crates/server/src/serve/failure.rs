@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, path::Path};
 
 use coracle::{
-    BuildError, Configuration, FoundingRefusal, JoinRefusal, Node, StartError, StopReason,
+    BuildError, Configuration, FoundingRefusal, JoinRefusal, Node, StartError, StopReason, StorageUrl,
     core::{ConfigError, Fatal},
 };
 
@@ -112,6 +112,12 @@ fn from_stop_reason(
              If you have a newer backup, use `coracle restore`. Otherwise, recover everything before the damage:"
                 .to_owned(),
             vec![directory.map_or(again, |path| format!("coracle recover {}", quote(&next_steps::absolute(path))))],
+        ),
+        StopReason::Damaged(_) | StopReason::Storage(_) if matches!(args.storage, Some(StorageUrl::Redis(_))) => (
+            "Check the Redis server's data and durability settings, and fix them first. If it has lost writes, the node \
+             will refuse to start, and must be replaced or restored from a backup. Then restart the node:"
+                .to_owned(),
+            vec![again],
         ),
         StopReason::Damaged(_) => (
             "Restart the node. It will repair its log from its peers, or tell you what to do next:".to_owned(),

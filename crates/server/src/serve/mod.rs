@@ -221,6 +221,7 @@ async fn start(
         .client_address(client_address(args, api))
         .verify_interval(args.verify_interval.0)
         .leader_priority(args.leader_priority)
+        .replace_wiped(args.replace_wiped)
         .heartbeat_interval(args.heartbeat)
         .election_timeout(args.election_timeout.min..=args.election_timeout.max)
         .options(|options| {

@@ -83,7 +83,8 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
         StorageError::Damaged { .. } => damaged(args),
         StorageError::Lost { .. } => (
             "This node has lost acknowledged data and must not vote. To replace it, look up its ID with `coracle members`, remove it with `coracle leave`, \
-             and start it with --join and a new namespace. To start it despite the loss:"
+             and start it with --join and a new namespace. With --replace-wiped on all nodes, a new namespace is enough. \
+             A single node must be restored from a backup. To start it despite the loss:"
                 .to_owned(),
             vec![with_switch(args, "allow-weaker-durability")],
         ),
@@ -321,6 +322,7 @@ fn cluster_name(args: &ServeArgs, name: &str) -> Steps {
 fn wiped(args: &ServeArgs, member: NodeId) -> Steps {
     let text =
         "If the node's data is in another directory, or on a disk that is not mounted, start the node with that data. \
+                With --replace-wiped on all nodes, it would replace the lost member by itself. \
                 Otherwise, remove the lost member (point --endpoints at another member) and join as a new node:"
             .to_owned();
     let join = |others: String| args.written.command(&WAYS, &["--join", &others]);

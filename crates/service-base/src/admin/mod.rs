@@ -27,7 +27,7 @@ use coracle::{
         ClusterError, Refusal, RefusalKind,
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
-    core::{CallOff, CalledOff, Index, NodeId, RejectReason, Term},
+    core::{CallOff, CalledOff, Index, MembershipChange, NodeId, RejectReason, Term},
     level::{Error, ReadAt, Revision, machine::Comparison},
     storage::{Durability, SnapshotSource},
     transport::Address,
@@ -46,6 +46,8 @@ use self::{
 
 /// Time after which a client should retry a request that failed with `Busy`.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
+/// Time for which a removal may delay its response in order to finish.
+const REMOVAL_WAIT: Duration = Duration::from_secs(2);
 
 /// Replaces the process's log filter, or returns why it is invalid.
 pub(crate) type SetLogLevel = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
@@ -289,8 +291,12 @@ impl LocalNode {
 
     async fn remove_member(&self, id: NodeId) -> OperatorResult<()> {
         self.check_leader_known()?;
-        match self.node.leave(id).await {
-            Ok(_) => Ok(()),
+        match self.node.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await {
+            Ok(_) => {
+                // Callers have short deadlines, so those that need a definite answer follow the member list.
+                let _ = self.node.wait_until_removed(id, REMOVAL_WAIT).await;
+                Ok(())
+            }
             Err(RequestError::Rejected(RejectReason::Membership { .. } | RejectReason::ChangeInProgress))
                 if self.node.raft_status().membership.node(id).is_none() =>
             {

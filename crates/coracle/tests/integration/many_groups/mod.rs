@@ -4,6 +4,7 @@ mod deletion;
 mod hibernation;
 mod leaders;
 mod pacing;
+mod replacement;
 
 use std::{sync::Arc, time::Duration};
 

@@ -26,13 +26,14 @@ use crate::common::{
 const DOCTOR_HELP: &str = "\
 Reads all of a stopped node's data. If it finds a problem, it prints the commands that fix it and exits with code 65.
 
-Example:
-  coracle doctor /var/lib/coracle/coracle-data";
+Examples:
+  coracle doctor /var/lib/coracle/coracle-data
+  coracle doctor 'redis://127.0.0.1/0?namespace=n1'";
 
 #[derive(Debug, Args)]
 #[command(after_help = DOCTOR_HELP)]
 pub(crate) struct DoctorArgs {
-    /// The node's data directory
+    /// The node's data directory, or its storage URL
     #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
     pub(crate) directory: PathBuf,
 }
@@ -59,7 +60,30 @@ struct Problem {
 }
 
 pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
-    let path = &args.directory;
+    let given = &args.directory;
+    let text = given.to_str().filter(|text| text.contains(':') && !given.exists());
+    match text.map(str::parse::<StorageUrl>) {
+        Some(Ok(StorageUrl::File { path, .. } | StorageUrl::Sled { path })) => check_directory(cluster, &path),
+        Some(Ok(url)) => check_server(cluster, &url),
+        // The text may contain a password, which this error omits.
+        Some(Err(error)) if text.is_some_and(|text| text.contains("://")) => {
+            Err(Failure::new(Code::Usage, error.to_string()))
+        }
+        _ => check_directory(cluster, given),
+    }
+}
+
+/// Checks a namespace on a storage server.
+fn check_server(cluster: &ClusterArgs, url: &StorageUrl) -> Outcome {
+    let node = open_node(url)?;
+    warn_of_other_groups(&node);
+    let mut node = node.accept_data_loss();
+    let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())));
+    let problems = problems(&Known { node: &node, url, path: None }, data.as_ref().err())?;
+    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), None, &problems)
+}
+
+fn check_directory(cluster: &ClusterArgs, path: &Path) -> Outcome {
     let url = StorageUrl::of_directory(path).map_err(|error| with_steps(RecoveryError::from(error).into(), path));
     let url = url.map_err(|failure| salvage::suggest(failure, Some(path)))?;
     // This comes first, because opening the data replaces some damaged files.
@@ -78,8 +102,8 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     // A volume snapshot may report no free space.
     let free = free.filter(|_| openable.url == url);
-    let known = Known { node: &node, url: &url, path };
-    let mut problems = problems(&known, data.as_ref().err());
+    let known = Known { node: &node, url: &url, path: Some(path) };
+    let mut problems = problems(&known, data.as_ref().err())?;
     for error in files.map_err(RecoveryError::from)? {
         if !matches!(&error, StorageError::Damaged { place, .. } if problems.iter().any(|it| it.text.contains(place))) {
             let commands = vec!["coracle backup coracle.backup".to_owned()];
@@ -89,14 +113,6 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     if lost_writes::recorded(path)?.is_some() {
         let text = "this node has lost writes that it acknowledged".to_owned();
         problems.push(Problem { text, step: "Replace the node:", commands: known.replace() });
-    }
-    if let Some(reason) = node.withdrawal()? {
-        let backup = format!("coracle backup withdrawn.backup --from {}", quote(&path.display().to_string()));
-        problems.push(Problem {
-            text: format!("this node serves only backups: {reason}"),
-            step: "It may have writes that the others lack. Back it up, and then replace it:",
-            commands: [vec![backup], known.replace()].concat(),
-        });
     }
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {
@@ -110,8 +126,17 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
             "The directory is read-only. Remount it, or copy it to a healthy disk, before you follow these steps.",
         );
     }
-    let data = data.as_ref().ok().and_then(|contents| contents.key_values.as_ref());
-    out::result(cluster, json(&node, data, free, &problems), text(&node, data, free, &problems))?;
+    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), free, &problems)
+}
+
+fn report(
+    cluster: &ClusterArgs,
+    node: &StoppedNode,
+    data: Option<BackupSummary>,
+    free: Option<u64>,
+    problems: &[Problem],
+) -> Outcome {
+    out::result(cluster, json(node, data.as_ref(), free, problems), text(node, data.as_ref(), free, problems))?;
     if problems.is_empty() { Ok(()) } else { Err(Failure::silent(Code::Damaged)) }
 }
 
@@ -135,10 +160,16 @@ fn with_steps(failure: Failure, path: &Path) -> Failure {
 struct Known<'a> {
     node: &'a StoppedNode,
     url: &'a StorageUrl,
-    path: &'a Path,
+    /// `None` on a storage server.
+    path: Option<&'a Path>,
 }
 
 impl Known<'_> {
+    /// Returns the argument that names the data.
+    fn place(&self) -> String {
+        quote(&self.path.map_or_else(|| self.url.to_string(), |path| path.display().to_string()))
+    }
+
     fn members(&self) -> &[NodeRecord] {
         self.node.membership().map(|membership| &membership.nodes[..]).unwrap_or_default()
     }
@@ -168,14 +199,18 @@ impl Known<'_> {
     fn replace(&self) -> Vec<String> {
         let join = format!(" --join {}", self.others().join(","));
         let leave = format!("coracle leave {}", self.node.identity().node);
-        vec![leave, rename(&self.path.display().to_string(), ".old"), self.start(&join)]
+        let empty = match self.path {
+            Some(path) => rename(&path.display().to_string(), ".old"),
+            None => "# Choose a new namespace in the next command.".to_owned(),
+        };
+        vec![leave, empty, self.start(&join)]
     }
 }
 
-fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Problem> {
+fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Outcome<Vec<Problem>> {
     let log = known.node.log();
     let is_alone = known.others().is_empty();
-    let place = quote(&known.path.display().to_string());
+    let place = known.place();
     let mut problems = Vec::new();
     if let Some(error) = unreadable {
         let text = match error {
@@ -185,7 +220,16 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
         problems.push(if is_alone {
             let step =
                 "No other node has a copy. Save the intact keys, and create a new cluster from them or from a backup:";
-            Problem { text, step, commands: vec![salvage::command(known.path), "coracle restore --help".to_owned()] }
+            Problem {
+                text,
+                step,
+                commands: known
+                    .path
+                    .map(salvage::command)
+                    .into_iter()
+                    .chain(["coracle restore --help".to_owned()])
+                    .collect(),
+            }
         } else {
             let step = "Replace this node, adding its usual options to the last command:";
             Problem { text, step, commands: known.replace() }
@@ -226,7 +270,14 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
         let step = "The node does not need this snapshot, but the disk may be failing. Back up the cluster:";
         problems.push(Problem { text, step, commands: vec!["coracle backup coracle.backup".to_owned()] });
     }
-    problems
+    if let Some(reason) = known.node.withdrawal()? {
+        problems.push(Problem {
+            text: format!("this node serves only backups: {reason}"),
+            step: "It may have writes that the others lack. Back it up, and then replace it:",
+            commands: [vec![format!("coracle backup withdrawn.backup --from {place}")], known.replace()].concat(),
+        });
+    }
+    Ok(problems)
 }
 
 fn text(node: &StoppedNode, data: Option<&BackupSummary>, free: Option<u64>, problems: &[Problem]) -> String {

@@ -1,0 +1,138 @@
+//! Removes a member, and waits until it is safe to stop.
+
+use std::time::Duration;
+
+use coracle_core::{CallOff, Index, MemberRole, MembershipChange, NodeId, RejectReason};
+use coracle_replica::RequestError;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::handle::Node;
+
+/// Interval at which a wait rechecks what the status does not announce.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum time that a voter has to respond before it counts as down.
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// Error from [`Node::wait_until_removed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RemovalError {
+    /// The node stays a member: its removal was aborted, or never requested.
+    #[error("the node stays a member: {}", reason.map_or("no removal is in progress".to_owned(), |it| it.to_string()))]
+    StillMember {
+        /// The reason for the abort, which only the leader that aborted the change knows.
+        reason: Option<CallOff>,
+    },
+    /// The removal has not finished in time. The cluster may still need the member.
+    #[error("timed out waiting for the node to be removed")]
+    TimedOut,
+    /// This node has stopped.
+    #[error("this node has stopped")]
+    Stopped,
+}
+
+impl Node {
+    /// Removes a member, which may be this node or the leader, and waits until the removal is committed, so that the
+    /// member can be stopped. A leader transfers leadership before it leaves. Works on any member, like
+    /// [`Node::change_membership`], and returns the request's log index.
+    ///
+    /// If a majority of the remaining voters is down, the removal cannot finish. The call then returns `Ok` after a few
+    /// seconds, while the member is listed as `retiring` and is **still needed**. [`Node::wait_until_removed`] tells
+    /// the two cases apart.
+    ///
+    /// # Errors
+    /// See [`Node::change_membership`]. Also returns `Rejected` if the leader aborts the change, and `Unknown` if it is
+    /// still in progress after twice the promotion timeout.
+    pub async fn leave(&self, id: NodeId) -> Result<Index, RequestError> {
+        let index = self.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await?;
+        let limit = self.shared.options.replica.raft.promotion_timeout.saturating_mul(2);
+        let ended = async {
+            tokio::select! {
+                biased;
+                removed = self.removal_since(id, index) => removed.map(drop),
+                () = self.remaining_voters_are_down() => {
+                    tracing::warn!(member = %id, "too few of the remaining voters are up to finish a removal; keep the member running");
+                    Ok(())
+                }
+            }
+        };
+        match timeout(limit, ended).await {
+            Ok(Ok(())) => Ok(index),
+            // A member that is no longer a voter has been removed, and has already joined again.
+            Ok(Err(RemovalError::StillMember { .. })) if !self.raft_status().membership.is_voter(id) => Ok(index),
+            Ok(Err(RemovalError::StillMember { .. })) => {
+                Err(RequestError::Rejected(RejectReason::Membership { why: "the leader aborted the removal" }))
+            }
+            Ok(Err(_)) | Err(_) => Err(RequestError::Unknown),
+        }
+    }
+
+    /// Waits up to `deadline` for a definite answer on a member's removal. `Ok` means that a committed membership lacks
+    /// the node, so it can be stopped, and contains that membership's log index. Works on any member, including the one
+    /// that leaves.
+    ///
+    /// # Errors
+    /// Fails if the node stays a member or `deadline` passes.
+    pub async fn wait_until_removed(&self, id: NodeId, deadline: Duration) -> Result<Index, RemovalError> {
+        let ended = async {
+            // This node's view may predate the request, or even the member's join.
+            let index = loop {
+                match self.read_barrier().await {
+                    Ok(index) => break index,
+                    Err(_) if id == self.id() && self.is_removed() => return Ok(self.raft_status().membership_index),
+                    Err(_) if !self.is_running() => return Err(RemovalError::Stopped),
+                    Err(_) => sleep(POLL_INTERVAL).await,
+                }
+            };
+            self.removal_since(id, index).await
+        };
+        timeout(deadline, ended).await.unwrap_or(Err(RemovalError::TimedOut))
+    }
+
+    /// Waits until this node's log is committed up to `index`, and shows the outcome of a removal.
+    async fn removal_since(&self, id: NodeId, index: Index) -> Result<Index, RemovalError> {
+        let mut changes = self.shared.status.clone();
+        loop {
+            let status = changes.borrow_and_update().clone();
+            let is_committed = status.commit_index >= index.max(status.membership_index);
+            match status.membership.node(id).map(|node| node.role) {
+                None if is_committed => return Ok(status.membership_index),
+                Some(role) if is_committed && role != MemberRole::Retiring => {
+                    let aborted = status.called_off.iter().rev().find(|change| change.nodes.contains(&id));
+                    return Err(RemovalError::StillMember { reason: aborted.map(|change| change.reason) });
+                }
+                // A node that has missed the commit learns of its removal from its peers' refusals.
+                _ if id == self.id() && self.is_removed() => return Ok(status.membership_index),
+                _ if !self.is_running() => return Err(RemovalError::Stopped),
+                _ => {}
+            }
+            if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
+                return Err(RemovalError::Stopped);
+            }
+        }
+    }
+
+    /// Returns once the voters that remain after the pending changes lack a responsive majority.
+    async fn remaining_voters_are_down(&self) {
+        let patience = self.election_timeout_max().max(RESPONSE_TIMEOUT_MIN);
+        loop {
+            sleep(patience).await;
+            let mut questions = JoinSet::new();
+            for member in &self.raft_status().membership.nodes {
+                if matches!(member.role, MemberRole::Voter | MemberRole::Promotable) {
+                    let node = self.clone();
+                    let id = member.id;
+                    questions
+                        .spawn(async move { node.wait_until_applied(id, Index::ZERO, 2 * patience).await.is_ok() });
+                }
+            }
+            let responses = questions.join_all().await;
+            if 2 * responses.iter().filter(|has_responded| **has_responded).count() <= responses.len() {
+                return;
+            }
+        }
+    }
+}
