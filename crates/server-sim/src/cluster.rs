@@ -1,6 +1,6 @@
 //! The nodes' processes and disks, as an operator and a service manager handle them.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, thread::sleep, time::Duration};
+use std::{collections::BTreeMap, mem, path::PathBuf, sync::Arc, thread::sleep, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
@@ -8,6 +8,7 @@ use coracle::client::pb::Member;
 use fastrand::Rng;
 
 use crate::{
+    addresses::{Addresses, Listener, Transports},
     clients::{ADMIN, Clients, eventually},
     node::{self, Arguments, Control, DATA, StartMode, grpc_address},
     os::{self, Disk, Host, ProcessId},
@@ -17,6 +18,7 @@ use crate::{
 };
 
 const PEER_PORT: u16 = 9490;
+const APPLICATION_PEER_PORT: u16 = 9890;
 /// Time that a node may take to shut down. Its Redis port drains for up to 20 s, on a clock that may be slow.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -26,6 +28,9 @@ pub(crate) struct Machine {
     mode: StartMode,
     /// The number of times that the node has changed its peer port.
     moves: u16,
+    pub(crate) transports: Transports,
+    /// Whether the disk is mounted at the machine's second path, which keeps the previous disk intact.
+    uses_second_path: bool,
     /// Whether the node has ended with its data in memory, so that it has to be replaced.
     has_lost_data: bool,
     /// Whether the disk may have returned an error since the last start.
@@ -63,19 +68,42 @@ impl Cluster {
     }
 
     fn disk_path(&self, host: Host) -> PathBuf {
-        self.folder.join(format!("n{host}"))
+        let uses_second_path = self.machines.get(&host).is_some_and(|machine| machine.uses_second_path);
+        self.folder.join(format!("n{host}{}", if uses_second_path { "b" } else { "" }))
     }
 
-    fn peer_address(&self, host: Host) -> String {
-        let port = PEER_PORT + self.machines.get(&host).map_or(0, |machine| machine.moves);
-        format!("/ip4/10.0.0.{host}/tcp/{port}{}", if self.shape.has_grpc_peers { "/http" } else { "" })
+    pub(crate) fn listeners(&self) -> BTreeMap<Host, Listener> {
+        let is_grpc_at_first = self.shape.has_grpc_peers;
+        let listener = |host, it: &Machine| Listener {
+            host,
+            port: PEER_PORT + it.moves,
+            is_grpc_at_first,
+            transports: it.transports,
+        };
+        self.machines.iter().map(|(host, machine)| (*host, listener(*host, machine))).collect()
+    }
+
+    pub(crate) fn application_listeners(&self) -> BTreeMap<Host, Listener> {
+        let beside = |node| Listener { port: APPLICATION_PEER_PORT, is_grpc_at_first: false, ..node };
+        self.listeners().into_iter().map(|(host, node)| (host, beside(node))).collect()
+    }
+
+    fn empty_disk(&mut self, host: Host) -> Result<Disk> {
+        Ok(Disk::new(self.disk_path(host), self.shape.disk_bytes(), self.shape.sync_time_max, self.rng.fork())?)
+    }
+
+    /// Kills a node, and exchanges its disk for an empty one, or for the result of the previous call.
+    pub(crate) fn swap_disk(&mut self, host: Host, previous: Option<Disk>) -> Result<Disk> {
+        self.kill(host);
+        self.machine(host).uses_second_path ^= true;
+        self.machine(host).mode = self.joining_mode();
+        self.machine(host).has_lost_data = false;
+        let next = previous.map_or_else(|| self.empty_disk(host), Ok)?;
+        Ok(os::with_disk(host, |disk| mem::replace(disk, next)))
     }
 
     fn install(&mut self, host: Host, mode: StartMode) -> Result<()> {
-        os::insert_disk(
-            host,
-            Disk::new(self.disk_path(host), self.shape.disk_bytes(), self.shape.sync_time_max, self.rng.fork())?,
-        );
+        os::insert_disk(host, self.empty_disk(host)?);
         self.machine(host).mode = mode;
         self.machine(host).has_lost_data = false;
         Ok(())
@@ -111,11 +139,14 @@ impl Cluster {
         self.reap(host)
     }
 
-    /// Removes a member, and gives its machine an empty disk with which it joins again.
+    /// Gives a machine an empty disk with which it joins again. Unless that is automatic, removes its member.
     pub(crate) fn replace(&mut self, host: Host) -> Result<()> {
         self.kill(host);
         let mode = self.joining_mode();
         self.install(host, mode)?;
+        if self.shape.replaces_wiped() {
+            return Ok(());
+        }
         let clients = self.clients.clone();
         eventually(&format!("n{host} is removed"), || {
             self.supervise_all_but(Some(host))?;
@@ -135,6 +166,9 @@ impl Cluster {
     }
 
     fn joining_mode(&mut self) -> StartMode {
+        if self.shape.replaces_wiped() {
+            return pick(&mut self.rng, &[StartMode::Successor, StartMode::Successor, StartMode::Join]);
+        }
         if self.rng.u8(..3) == 0 { StartMode::Standby } else { StartMode::Join }
     }
 
@@ -187,7 +221,8 @@ impl Cluster {
         if self.machine(host).mode == StartMode::Standby {
             eventually(&format!("n{host} is added"), || {
                 self.supervise()?;
-                Ok(clients.block_on(clients.native(ADMIN, None).join(&self.peer_address(host), false))?)
+                Ok(clients
+                    .block_on(clients.native(ADMIN, None).join(&self.listeners()[&host].address(false), false))?)
             });
         }
     }
@@ -213,12 +248,16 @@ impl Cluster {
 
     /// Supervises the nodes until all have opened their ports.
     pub(crate) fn wait_until_serving(&mut self) {
-        let is_serving = |control: &Control| control.is_serving.get().is_some() && control.exit.get().is_none();
         eventually("all nodes are serving", || {
             self.supervise()?;
-            let starting = self.machines.iter().find(|(_, it)| it.process.as_ref().is_none_or(|it| !is_serving(&it.1)));
-            starting.map_or(Ok(()), |(host, _)| bail!("n{host} has not opened its ports"))
+            self.check_serving()
         });
+    }
+
+    pub(crate) fn check_serving(&self) -> Result<()> {
+        let is_serving = |control: &Control| control.is_serving.get().is_some() && control.exit.get().is_none();
+        let starting = self.machines.iter().find(|(_, it)| it.process.as_ref().is_none_or(|it| !is_serving(&it.1)));
+        starting.map_or(Ok(()), |(host, _)| bail!("n{host} has not opened its ports"))
     }
 
     fn reap(&mut self, host: Host) -> Result<()> {
@@ -232,7 +271,8 @@ impl Cluster {
             return Ok(());
         }
         // Its predecessor's request to join may have succeeded after the operator has looked for that member.
-        if self.machine(host).mode == StartMode::Join && reason.contains("the data directory is new") {
+        let needs_operator = self.machine(host).mode == StartMode::Join && !self.shape.replaces_wiped();
+        if needs_operator && reason.contains("the data directory is new") {
             count("nodes replaced again");
             return self.replace(host);
         }
@@ -243,7 +283,7 @@ impl Cluster {
         self.replace(host)
     }
 
-    fn launch(&mut self, host: Host) -> Result<()> {
+    pub(crate) fn launch(&mut self, host: Host) -> Result<()> {
         let shape = self.shape.clone();
         let disk = self.disk_path(host);
         // An embedded node has more threads that can be preempted.
@@ -252,8 +292,15 @@ impl Cluster {
         note(format_args!("start n{host}: clock at {clock_percent} %, embedded: {is_embedded}"));
         count(&format!("starts with storage: {:?}", shape.store(host)));
         self.machine(host).may_fail = os::with_disk(host, |disk| disk.failure_after.is_some());
-        let addresses = (1..=shape.nodes).map(|host| (host, self.peer_address(host))).collect();
-        let arguments = Arguments { host, shape, disk, mode: self.machine(host).mode, addresses, is_embedded };
+        let arguments = Arguments {
+            host,
+            shape,
+            disk,
+            mode: self.machine(host).mode,
+            addresses: Addresses::of(host, &self.listeners()),
+            application_addresses: Addresses::of(host, &self.application_listeners()),
+            is_embedded,
+        };
         let control = Arc::<Control>::default();
         let shared = control.clone();
         let process = os::spawn(host, clock_percent, move || node::main(&arguments, &shared))?;

@@ -15,6 +15,7 @@ use crate::{
     os::{self, CLIENTS, Host, Slowdown},
     probes::Probes,
     shape::{Profile, Shape, millis, pick, up_to},
+    swaps,
     trace::{count, note},
     workloads::{Name, Pace},
 };
@@ -28,6 +29,7 @@ pub(crate) enum Fault {
     Restart,
     Replace,
     Move,
+    ChangeTransports,
     Isolate,
     Lag,
     CutLinks,
@@ -71,6 +73,9 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
     }
     let is_chosen = |fault: &Fault| match fault {
         FillDisk => shape.profile == Profile::FullDisks,
+        // A successor needs its predecessor's address.
+        Move if shape.replaces_wiped() => false,
+        Replace if shape.replaces_wiped() => true,
         // No operator replaces a ledger's members.
         Replace | FlipBit if shape.workloads.contains(&Name::Ledgers) => false,
         // If another node lags too, neither has room for a snapshot, and no majority can grant one (C35).
@@ -83,6 +88,9 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Fault> {
     // These partial failures accompany their nearest relatives.
     faults.extend(faults.contains(&LosePackets).then_some(DropLargePackets));
     faults.extend(faults.contains(&Stall).then_some(HangDisk));
+    if shape.replaces_wiped() {
+        faults.extend([ChangeTransports; 8]);
+    }
     faults.into_iter().chain([Transfer]).chain(std::iter::repeat_n(Lag, lags)).collect()
 }
 
@@ -153,6 +161,7 @@ impl Faults<'_> {
             }
             Restart => self.cluster.terminate(host).map(|()| sleep(outage / 4))?,
             Move => self.cluster.change_address(host),
+            ChangeTransports => swaps::change_transports(self.cluster, &self.clients, host)?,
             Replace => {
                 self.cluster.replace(host)?;
                 if self.cluster.shape.faults.contains(&Move) && self.rng.bool() {

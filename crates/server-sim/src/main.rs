@@ -2,6 +2,7 @@
 
 cfg_if::cfg_if! {
     if #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))] {
+        mod addresses;
         mod application;
         mod batch;
         mod bugs;
@@ -20,6 +21,7 @@ cfg_if::cfg_if! {
         mod restore;
         mod run;
         mod shape;
+        mod swaps;
         mod trace;
         mod workloads;
 

@@ -1,7 +1,7 @@
 //! A node's process. It starts and stops the library in the same order as `coracle serve`.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     net::{Ipv4Addr, SocketAddrV4},
     path::PathBuf,
     sync::{Arc, OnceLock},
@@ -17,6 +17,7 @@ use tokio::{
 };
 
 use crate::{
+    addresses::Addresses,
     application,
     faults::Fault,
     os::{self, Host},
@@ -43,6 +44,8 @@ pub(crate) enum StartMode {
     Join,
     /// It waits until an operator adds it.
     Standby,
+    /// It has the same arguments as at the bootstrap, and replaces the member at its address.
+    Successor,
 }
 
 /// The command line of one process.
@@ -51,8 +54,8 @@ pub(crate) struct Arguments {
     pub(crate) shape: Shape,
     pub(crate) disk: PathBuf,
     pub(crate) mode: StartMode,
-    /// The current peer addresses of all nodes.
-    pub(crate) addresses: BTreeMap<Host, String>,
+    pub(crate) addresses: Addresses,
+    pub(crate) application_addresses: Addresses,
     /// Whether the node has a runtime of its own, as in an application, instead of the server's.
     pub(crate) is_embedded: bool,
 }
@@ -121,9 +124,12 @@ async fn serve(arguments: &Arguments, control: &Control) -> Result<()> {
     if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
 }
 
-fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Arguments) -> coracle::Builder {
-    let builder = Node::builder()
-        .address(&addresses[host])
+fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded, .. }: &Arguments) -> coracle::Builder {
+    let Addresses { own, others } = addresses;
+    let builder = own
+        .iter()
+        .fold(Node::builder(), coracle::Builder::address)
+        .replace_wiped(shape.replaces_wiped())
         // Procedures take a longer way if the leader has no Redis port.
         .leader_priority((shape.prefers_leader_without_redis && shape.without_redis == Some(*host)).into())
         .heartbeat_interval(shape.heartbeat_interval)
@@ -138,15 +144,15 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded }: &Argum
                 options.replica.snapshot_chunk_bytes = 16 << 10;
             }
         });
-    let others = addresses.iter().filter(|(other, _)| *other != host).map(|(_, address)| address);
     let builder = match mode {
         StartMode::Standby => builder.standby(),
         _ if shape.has_discovery => {
-            let found = addresses.values().map(|address| address.parse().expect("a valid address")).collect();
+            let all: BTreeSet<&String> = own.iter().chain(others).collect();
+            let found = all.into_iter().map(|address| address.parse().expect("a valid address")).collect();
             builder.discover(watch::channel(found).1, shape.nodes.into())
         }
         StartMode::Join => builder.join(others),
-        StartMode::Bootstrap => builder.peers(others),
+        StartMode::Bootstrap | StartMode::Successor => builder.peers(others),
     };
     if *is_embedded { builder } else { builder.runtime(runtime::Handle::current()) }
 }

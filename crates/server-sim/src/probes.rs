@@ -2,7 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     thread::sleep,
     time::Duration,
 };
@@ -80,6 +83,7 @@ pub(crate) struct Probes {
     pace: OnceLock<Arc<Pace>>,
     holds: Mutex<Holds>,
     reached: Mutex<BTreeSet<&'static str>>,
+    successors_checked: AtomicUsize,
 }
 
 struct Holds {
@@ -97,7 +101,14 @@ impl Probes {
         let gaps = all().filter_map(|probe| if let Probe::Gap(gap) = probe { Some(gap) } else { None });
         let next = gaps.filter(is_held).map(|Gap(name)| (name, Duration::ZERO)).collect();
         let holds = Mutex::new(Holds { rng, next, held_reads: None });
-        let probes = Probes { injected, shape: shape.clone(), pace: OnceLock::new(), holds, reached: Mutex::default() };
+        let probes = Probes {
+            injected,
+            shape: shape.clone(),
+            pace: OnceLock::new(),
+            holds,
+            reached: Mutex::default(),
+            successors_checked: AtomicUsize::new(0),
+        };
         let probes = Box::leak(Box::new(probes));
         simulator::install(probes);
         probes
@@ -111,6 +122,11 @@ impl Probes {
     /// Holds a node's reads midway until it has installed a snapshot, but not beyond `until`.
     pub(crate) fn hold_reads(&self, host: Host, until: Duration) {
         self.holds.lock().held_reads = Some((host, until));
+    }
+
+    /// Returns the number of times that a leader has been about to propose a replacement.
+    pub(crate) fn successors_checked(&self) -> usize {
+        self.successors_checked.load(Ordering::Relaxed)
     }
 
     fn are_reads_held(&self) -> bool {
@@ -167,6 +183,9 @@ impl Simulator for Probes {
         os::without_preemption(|| {
             if !matches!(probe, Probe::Bug(_)) && self.reached.lock().insert(name(probe)) {
                 note(format_args!("{REACHED}{}", name(probe)));
+            }
+            if probe == Probe::Gap(coracle_node::internal::probes::SUCCESSOR_CHECKED) {
+                self.successors_checked.fetch_add(1, Ordering::Relaxed);
             }
             match probe {
                 Probe::Gap(gap) => self.widen(gap),

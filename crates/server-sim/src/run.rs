@@ -27,6 +27,7 @@ use crate::{
     os,
     probes::Probes,
     shape::{Profile, Shape},
+    swaps,
     trace::{self, note, violation},
     workloads::{self, Client, Name, Pace, collections, restores},
 };
@@ -93,6 +94,9 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         if shape.is_steady {
             threads.push(scope.spawn(|| diagnosis::expect_no_problem_until(&clients, pace.end)));
         }
+        if shape.replaces_wiped() {
+            threads.push(scope.spawn(|| swaps::watch(&clients, || os::now() >= pace.end)));
+        }
         or_violation(faults.inject_until(pace.end));
         note("the faults are over");
         while !threads.iter().all(|thread| thread.is_finished()) {
@@ -103,6 +107,14 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
     faults.cluster.wait_until_serving();
     if shape.ends_with_restarts {
         faults.restart_all()?;
+    }
+    if shape.replaces_wiped() {
+        let is_over = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| swaps::watch(&clients, || is_over.load(Ordering::Relaxed)));
+            or_violation(swaps::swap_all(&mut cluster, &network, &clients, probes, &mut rng));
+            is_over.store(true, Ordering::Relaxed);
+        });
     }
     supervised(&mut cluster, || {
         let mut client = Client::new(clients.clone(), 0, rng.fork(), pace);
@@ -120,8 +132,8 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         check_memory(&clients);
     });
     supervised(&mut cluster, || diagnosis::expect_recovery(&clients));
-    // Busy seeds are meant to be short.
-    if rng.u8(..if shape.profile == Profile::Busy { 8 } else { 2 }) == 0 {
+    // Busy seeds are meant to be short, and swaps take long enough.
+    if rng.u8(..if matches!(shape.profile, Profile::Busy | Profile::Swaps) { 8 } else { 2 }) == 0 {
         diagnosis::check_long_failure(&mut cluster, &network, &clients, &mut rng)?;
         supervised(&mut cluster, || {
             diagnosis::expect_recovery(&clients);

@@ -32,6 +32,8 @@ pub(crate) enum Profile {
     SlowState,
     /// Clients that hardly pause, preempted threads, and only brief faults
     Busy,
+    /// Nodes that lose their disks and change their transport, without membership commands
+    Swaps,
 }
 
 impl fmt::Display for Profile {
@@ -186,6 +188,7 @@ impl Shape {
         match profile {
             Profile::SlowState => shape.for_bulk_writes(),
             Profile::Busy => shape.busy(seed, rng),
+            Profile::Swaps => shape.for_swaps().with_workloads(rng),
             _ => shape.with_workloads(rng),
         }
     }
@@ -203,6 +206,12 @@ impl Shape {
         let shape = Shape { first_format, faults, starts_restored, ..shape };
         let shape = Shape { other_stores: shape.choose_stores(rng), ..shape };
         if profile == Profile::Usual && rng.bool() { shape.with_preemption(rng) } else { shape }
+    }
+
+    /// Removes what a node that replaces wiped members cannot use, and clocks that would double its wait.
+    fn for_swaps(self) -> Shape {
+        let clock_percents = if self.has_exact_clocks() { self.clock_percents } else { (95, 105) };
+        Shape { has_discovery: false, clock_percents, ..self }
     }
 
     /// Adds short delays to threads and packets.
@@ -307,6 +316,10 @@ impl Shape {
 
     pub(crate) fn store(&self, host: Host) -> Store {
         self.other_stores.get(&host).copied().unwrap_or(Store::File)
+    }
+
+    pub(crate) fn replaces_wiped(&self) -> bool {
+        self.profile == Profile::Swaps
     }
 
     pub(crate) fn may_replace_node(&self) -> bool {

@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Error, Result, anyhow};
-use coracle::{BuildError, GroupBuilder, GroupState, Groups, Node, StopReason};
+use coracle::{BuildError, GroupBuilder, GroupState, Groups, GroupsBuilder, Node, StopReason};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -32,6 +32,7 @@ use crate::{
     node::{Arguments, StartMode},
     os::Host,
     shape::{Shape, millis},
+    swaps::Record,
 };
 
 /// A group whose members never change.
@@ -50,14 +51,12 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum Call {
     Ledger(u64, Request),
     Journal(journal::Request),
+    /// Returns the members of each group.
+    Records,
 }
 
 fn address(host: Host) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, host), 9790)
-}
-
-fn peer_address(host: Host) -> String {
-    format!("/ip4/10.0.0.{host}/tcp/9890")
 }
 
 /// Sends a client's request to the application on `host`.
@@ -82,6 +81,7 @@ async fn call<T: DeserializeOwned>(host: Host, request: &Call) -> Outcome<T> {
 struct Application {
     groups: Groups,
     host: Host,
+    peers: Vec<String>,
     shape: Shape,
     disk: PathBuf,
     /// Whether the machine has lost its data since the cluster was bootstrapped.
@@ -94,9 +94,10 @@ struct Application {
 
 /// Runs the application until `server` ends.
 pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output = Result<()>>) -> Result<()> {
-    let Arguments { host, shape, disk, mode, is_embedded, .. } = arguments;
+    let Arguments { host, shape, disk, mode, application_addresses: addresses, is_embedded, .. } = arguments;
     let storage = shape.store(*host).url(&disk.join("groups"));
-    let builder = Groups::builder().address(peer_address(*host)).storage(storage).balance_leaders(true);
+    let builder =
+        addresses.own.iter().fold(Groups::builder(), GroupsBuilder::address).storage(storage).balance_leaders(true);
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
     let (failures, mut failed) = mpsc::unbounded_channel();
     let ledgers = GROUPS.into_iter().filter(|_| shape.has_ledgers());
@@ -104,6 +105,7 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let application = Arc::new(Application {
         groups,
         host: *host,
+        peers: addresses.others.clone(),
         shape: shape.clone(),
         disk: disk.clone(),
         is_replacement: *mode != StartMode::Bootstrap,
@@ -136,6 +138,7 @@ impl Application {
         let response = match serde_json::from_str(&line)? {
             Call::Ledger(group, request) => serde_json::to_vec(&self.execute(group, request).await)?,
             Call::Journal(request) => serde_json::to_vec(&self.execute_on_journal(request).await)?,
+            Call::Records => serde_json::to_vec(&self.records())?,
         };
         Ok(stream.write_all(&response).await?)
     }
@@ -153,8 +156,12 @@ impl Application {
         (1..=self.shape.nodes).filter(|other| *other != self.host)
     }
 
-    fn peers(&self) -> Vec<String> {
-        self.others().map(peer_address).collect()
+    fn records(&self) -> Outcome<Vec<Vec<Record>>> {
+        let records = |node: Node| {
+            let members = node.status().members.into_iter();
+            members.map(|it| Record { is_own: it.id == node.id(), role: it.role, addresses: it.addresses }).collect()
+        };
+        self.placement.keys().map(|group| self.node(*group).map(records)).collect()
     }
 
     fn node(&self, group: u64) -> Outcome<Node> {
@@ -174,8 +181,12 @@ impl Application {
         let _placement = self.placement[&group].lock().await;
         let started = match self.state(group) {
             _ if group == journal::GROUP => self.start_journal().await,
-            None => self.start_ledger(group, |builder| builder.peers(self.peers())).await.map(drop),
-            Some(GroupState::Stopped) => self.start_ledger(group, |builder| builder).await.map(drop),
+            Some(GroupState::Stopped) if !self.shape.replaces_wiped() => {
+                self.start_ledger(group, |builder| builder).await.map(drop)
+            }
+            None | Some(GroupState::Stopped) => {
+                self.start_ledger(group, |builder| builder.peers(&self.peers)).await.map(drop)
+            }
             Some(_) => return,
         };
         if let Err(error) = started {
@@ -193,7 +204,7 @@ impl Application {
         let builder = builder.keep_running().hibernate_after(Some(millis(300))).options(|options| {
             (options.replica.log_entries_max, options.replica.log_entries_kept) = (12, 6);
         });
-        let node = builder.start().await?;
+        let node = builder.replace_wiped(self.shape.replaces_wiped()).start().await?;
         let watched = node.clone();
         let failures = self.failures.clone();
         tokio::spawn(async move {

@@ -100,7 +100,7 @@ impl Application {
         }
         let node = match self.groups.get(group) {
             Some(node) => node,
-            None => self.start_ledger(group, |builder| builder.join(self.peers())).await?,
+            None => self.start_ledger(group, |builder| builder.join(&self.peers)).await?,
         };
         Ok(node.wait_until_voter(node.id(), PEER_TIMEOUT).await.map(drop)?)
     }

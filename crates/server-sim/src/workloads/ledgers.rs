@@ -30,7 +30,6 @@ struct Seen {
     leaders: BTreeMap<String, String>,
 }
 
-#[derive(Default)]
 pub(super) struct Ledgers(Mutex<BTreeMap<u64, Seen>>);
 
 impl Workload for Ledgers {
@@ -40,6 +39,8 @@ impl Workload for Ledgers {
 
     fn run(&self, client: &mut Client) {
         match client.number {
+            // A group that a member has left may not survive the loss of a disk.
+            _ if client.shape().replaces_wiped() => self.use_ledgers(client),
             0 => leave_and_rejoin(client),
             1 => self.delete_group(client),
             _ => self.use_ledgers(client),
@@ -54,7 +55,9 @@ impl Workload for Ledgers {
             retry(clients, host, STEADY, &Request::SetMetadata(format!("host {host}")));
         }
         for host in hosts.clone() {
-            wait_for(clients, host, DELETED, &Request::State, "Some(Deleted)");
+            if !clients.shape.replaces_wiped() {
+                wait_for(clients, host, DELETED, &Request::State, "Some(Deleted)");
+            }
             wait_for(clients, host, STEADY, &Request::Metadata, &format!("host {}", host % hosts.end() + 1));
             for group in [STEADY, REJOINED] {
                 eventually("a ledger is written and read", || self.write_and_read(clients, host, group));
@@ -69,6 +72,14 @@ impl Workload for Ledgers {
 }
 
 impl Ledgers {
+    /// If disks will be lost, waits until every replica has started, because a new group would not survive that.
+    pub(super) fn open(clients: &Clients) -> Ledgers {
+        for host in (1..=clients.shape.nodes).filter(|_| clients.shape.replaces_wiped()) {
+            GROUPS.into_iter().for_each(|group| retry(clients, host, group, &Request::Read));
+        }
+        Ledgers(Mutex::default())
+    }
+
     /// Appends an entry, which every replica's state and the log must then have.
     fn write_and_read(&self, clients: &Clients, host: Host, group: u64) -> Result<()> {
         let entry = format!("last/{:?}", os::now());

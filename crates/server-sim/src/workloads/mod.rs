@@ -96,12 +96,15 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Access | Revocation if !shape.has_users => false,
         // Their data would fill the store for good, or their checks need room.
         Commands | Tables | Ranges | Reads | Collections | Restores if shape.may_be_full() => false,
+        // A restore creates another cluster.
+        Restores if shape.replaces_wiped() => false,
         Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
         Ledgers | Journal if !shape.has_small_limits || shape.has_scarce_disks() => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
         Ballast => shape.profile == Profile::TinyDisks,
+        Ledgers if shape.replaces_wiped() => rng.u8(..3) == 0,
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
         // They start more nodes.
@@ -144,7 +147,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Bank => Box::new(bank::Bank::open(clients, rng)),
         Name::Tables => Box::new(tables::Tables),
         Name::Ranges => Box::new(ranges::Ranges),
-        Name::Ledgers => Box::<ledgers::Ledgers>::default(),
+        Name::Ledgers => Box::new(ledgers::Ledgers::open(clients)),
         Name::Locks => Box::<locks::Locks>::default(),
         Name::Monitor => Box::<monitor::Monitor>::default(),
         Name::Access => Box::new(access::Access),

@@ -48,7 +48,7 @@ impl Application {
             let is_upgraded = UPGRADED.lock().contains(&self.host);
             let builder =
                 if is_upgraded { self.journal::<SecondJournal>(GROUP) } else { self.journal::<FirstJournal>(GROUP) };
-            let builder = if self.is_replacement { builder.join(self.peers()) } else { builder.peers(self.peers()) };
+            let builder = if self.is_replacement { builder.join(&self.peers) } else { builder.peers(&self.peers) };
             let member = match self.start(GROUP, builder).await {
                 Err(BuildError::Start(StartError::NotTakenIn(JoinRefusal::Wiped { member }))) => member,
                 started => return Ok(started.map(drop)?),
