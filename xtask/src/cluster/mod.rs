@@ -14,6 +14,7 @@ mod scenario;
 mod state;
 mod storage;
 mod summary;
+mod swap;
 mod view;
 
 use std::{
@@ -64,8 +65,11 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["smoke", "free_ports"])]
     keep_data: bool,
     /// Run non-interactively on free ports, and exit after the word count; fails if any count is wrong
-    #[arg(long)]
+    #[arg(long, default_value_if("swap", "true", "true"))]
     smoke: bool,
+    /// Like --smoke, but count words while the nodes move from TCP to gRPC, and from sled to Redis to files
+    #[arg(long, conflicts_with_all = ["nodes", "transport", "discover", "storage", "keep_data", "tour"])]
+    swap: bool,
     /// Use free ports instead of counting up from 9490 (peers), 9590 (clients) and 9790 (dashboard)
     #[arg(long)]
     free_ports: bool,
@@ -121,10 +125,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         false => PeerTransport::plain(options.transport),
     };
     // The nodes need the servers until they have ended, so that the servers are dropped after them.
-    let servers = match options.storage {
-        Storage::Redis => Servers::start(options.nodes.into(), &folder)?,
-        _ => Servers::none(),
-    };
+    let needs_redis = options.swap || options.storage == Storage::Redis;
+    let servers = if needs_redis { Servers::start(options.nodes.into(), &folder)? } else { Servers::none() };
     let faults = (!options.smoke).then(|| Faults::new(&folder, &options.storage));
     let settings = ClusterSettings { transport: &transport, folder: &folder, binary: &binary, faults: faults.as_ref() };
     let mut nodes = start(options, &servers, &settings)?;
@@ -141,7 +143,11 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         clients: options.clients,
         storage: &options.storage,
     };
-    let is_good = options.tour || count_words(&scenario, options.binary.is_some(), &mut nodes, &board, &view)?;
+    if options.swap {
+        swap::run(&scenario, &transport, &servers, &mut nodes, &view)?;
+    }
+    let is_good =
+        options.tour || options.swap || count_words(&scenario, options.binary.is_some(), &mut nodes, &board, &view)?;
     if let Some(faults) = faults.as_ref().filter(|_| is_interactive || options.tour) {
         board.count_words(&binary, &folder);
         board.set_busy(None);
@@ -219,10 +225,12 @@ fn start_on(
     servers: &Servers,
     settings: &ClusterSettings<'_>,
 ) -> Result<Vec<Node>, StartError> {
-    let bootstrap = bootstrap_arguments(ports, options.discover, settings.transport);
+    let mut bootstrap = bootstrap_arguments(ports, options.discover, settings.transport);
+    bootstrap.extend(swap::ARGUMENTS.iter().filter(|_| options.swap).map(|argument| (*argument).to_owned()));
+    let storage = if options.swap { &swap::FIRST_STORAGE } else { &options.storage };
     let mut nodes = Vec::new();
     for (number, ports) in (1..).zip(ports) {
-        let storage = options.storage.node_url(number, settings.folder, servers);
+        let storage = storage.node_url(number, settings.folder, servers);
         let mut node = Node::new(number, *ports, bootstrap.clone(), &storage, settings);
         node.open_proxy()?;
         node.start()?;

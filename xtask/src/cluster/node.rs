@@ -13,7 +13,8 @@ use coracle_test_kit::{ports, process::Process, proxy::Proxy};
 
 use super::{faults::Faults, links::Links, peer_transport::PeerTransport};
 
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time until a node is ready, which includes replacing a member.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for a node to shut down; an orderly shutdown takes less.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -26,6 +27,8 @@ pub(super) struct Ports {
     http: u16,
     /// Port on which the node listens for peers if `peers` belongs to a proxy.
     behind_proxy: u16,
+    /// Port for peers on another transport.
+    second: u16,
 }
 
 /// Reason for which a node does not run.
@@ -48,6 +51,10 @@ pub(super) struct Node {
     pub(super) ports: Ports,
     /// Address at which peers reach the node.
     pub(super) address: String,
+    /// Further address, while the cluster changes its transport.
+    pub(super) second_address: Option<String>,
+    /// URL of the node's data.
+    pub(super) storage: String,
     binary: PathBuf,
     arguments: Vec<String>,
     variables: Vec<(&'static str, PathBuf)>,
@@ -103,6 +110,7 @@ impl Ports {
                 clients: ports::try_free()?,
                 http: ports::try_free()?,
                 behind_proxy: ports::try_free()?,
+                second: ports::try_free()?,
             })
         };
         (0..nodes).map(of_node).collect()
@@ -111,6 +119,10 @@ impl Ports {
     /// Returns the address at which peers reach the node.
     pub(super) fn peer_address(&self, transport: &PeerTransport) -> String {
         transport.address(self.peers)
+    }
+
+    pub(super) fn second_address(&self, transport: &PeerTransport) -> String {
+        transport.address(self.second)
     }
 
     /// Returns the address at which clients reach the node.
@@ -137,7 +149,7 @@ impl Node {
         let ClusterSettings { transport, folder, binary, faults } = settings;
         let address = ports.peer_address(transport);
         let endpoint = ports.endpoint();
-        let arguments = ["serve", &address, "--storage", storage, "--api", &endpoint, "--exit-with-stdin"];
+        let arguments = ["--api", &endpoint, "--exit-with-stdin"];
         let mut arguments = arguments.map(str::to_owned).to_vec();
         arguments.extend(["--name".to_owned(), format!("node-{number}")]);
         arguments.extend(transport.arguments());
@@ -153,6 +165,8 @@ impl Node {
             number,
             ports,
             address,
+            second_address: None,
+            storage: storage.to_owned(),
             binary: binary.to_path_buf(),
             arguments,
             variables,
@@ -193,6 +207,7 @@ impl Node {
             fs::create_dir_all(folder)?;
         }
         let mut command = Command::new(&self.binary);
+        command.args(["serve", &self.address]).args(&self.second_address).args(["--storage", &self.storage]);
         command.args(&self.arguments).args(&self.bootstrap).envs(self.variables.iter().cloned());
         let process = Process::start(&mut command, &self.log)?;
         if let Some(links) = &self.links {
@@ -223,6 +238,11 @@ impl Node {
         let Some(running) = self.running.take() else { bail!("node {} is not running", self.number) };
         running.process.kill_and_wait();
         Ok(())
+    }
+
+    /// Shuts the process down, and waits for its end.
+    pub(super) fn stop(&mut self) {
+        self.running = None;
     }
 
     /// Pauses the process (SIGSTOP), or resumes it.
@@ -310,7 +330,7 @@ mod tests {
     #[test]
     fn error_of_a_failed_start_includes_the_log() {
         let folder = std::env::temp_dir().join(format!("coracle-xtask-{}", std::process::id()));
-        let ports = Ports { peers: 1, clients: 2, http: 3, behind_proxy: 4 };
+        let ports = Ports { peers: 1, clients: 2, http: 3, behind_proxy: 4, second: 5 };
         // `cargo serve …` is not a valid command, so that the process fails at once.
         let transport = PeerTransport::plain(Transport::Tcp);
         let binary = Path::new(env!("CARGO"));

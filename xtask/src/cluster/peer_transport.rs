@@ -45,6 +45,11 @@ impl PeerTransport {
         Ok(PeerTransport { transport, certificates: Some(certificates) })
     }
 
+    /// Returns another transport with the same certificates.
+    pub(super) fn with(&self, transport: Transport) -> PeerTransport {
+        PeerTransport { transport, certificates: self.certificates.clone() }
+    }
+
     /// Returns the address of a node with this port on loopback.
     pub(super) fn address(&self, port: u16) -> String {
         let tls = if self.certificates.is_some() { "/tls" } else { "" };
