@@ -149,6 +149,12 @@ groups:
         annotations:
           summary: "Node {{ $labels.peer }} is {{ $value }} entries behind the leader"
           description: "The cluster may not survive another node failure. Check this node's disk and network."
+      - alert: CoracleMemberReplaced
+        expr: increase(coracle_member_replacements_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has replaced a member that had lost its data"
+          description: "Unless this was planned, check that the new node's volume is mounted and persistent."
       - alert: CoracleLeaderChanges
         expr: increase(coracle_leader_changes_total[15m]) > 5
         labels: { severity: warning }

@@ -184,6 +184,8 @@ def lost_volumes(release: Release) -> None:
         release.recreate(*numbers, volumes=True)
         release.check(f"lose the volumes of pods {numbers}")
         assert len(before - set(release.voters())) == len(numbers)
+        for pod in map(release.pod, numbers):
+            assert "--replace-wiped" in pod.exec("sh", "-c", "cat /proc/[0-9]*/cmdline"), "the admin pod was needed"
 
     release.delete(0, 1, 3, 4)
     release.recreate(2, volumes=True)

@@ -1,5 +1,6 @@
 # shellcheck shell=sh disable=SC2154
-# Adds pods to the cluster, so that they need no admin key. The Deployment defines $name, $replicas and $tls.
+# Adds the pods that cannot join by themselves: those that were removed, and empty ones beside older nodes.
+# The Deployment defines $name, $replicas and $tls.
 trap 'exit 0' TERM
 pods=$(seq 0 $((replicas - 1)))
 host() { echo "$name-$1.$name-nodes"; }

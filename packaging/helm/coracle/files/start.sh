@@ -15,12 +15,19 @@ for n in $(seq 0 $((replicas - 1))); do
   endpoints="${endpoints:+$endpoints,}$(host "$n"):9590"
 done
 
+replace=''
+if [ "$replicas" -ge 2 ] && coracle serve --help | grep -q -e --replace-wiped; then replace=--replace-wiped; fi
+
 # Bootstrapping needs every replica to be empty, so a pod that overlooks a cluster here cannot create a second one.
 # Exit code 77 means that a cluster exists, but rejected the credentials.
-set -- --peers "$peers"
+set -- --peers "$peers" ${replace:+"$replace"}
 if coracle status --timeout 3s --endpoints "$endpoints" >/dev/null 2>&1 || [ $? -eq 77 ] || [ "$number" -ge "$replicas" ]; then
-  # The admin pod adds an empty node, after it has removed any former member at this address.
-  if grep -qs '^cluster = [0-9a-f]' "$data/identity"; then set -- --join "$peers"; else set -- --standby; fi
+  set -- --join "$peers" ${replace:+"$replace"}
+  # An empty node tries once to join or to replace its former self, which an older leader refuses. Otherwise it waits
+  # for the admin pod, which removes any former member at this address.
+  if ! grep -qs '^cluster = [0-9a-f]' "$data/identity"; then
+    if [ -z "$replace" ] || [ -e "$data/identity" ] || [ "$number" -ge "$replicas" ]; then set -- --standby; fi
+  fi
 fi
 
 # By default, the node sizes both from the limit or the machine, which can be far above the request.
