@@ -12,7 +12,7 @@ use tracing::Instrument;
 
 use crate::{
     bootstrap::{
-        Arrival, bootstrap, rejoin,
+        StartKind, bootstrap, rejoin,
         tombstone::{self, Deletion},
     },
     cluster::{
@@ -163,32 +163,37 @@ pub(crate) async fn start_group(
     let registration = process.host.clone().register(state.clone(), inbox.clone())?;
     let limit = start.bootstrap_limit();
     let prepared = async {
-        let arrival = match deletion {
+        let kind = match deletion {
             Some(deletion) => {
-                rejoin(&options, limit, deletion, &resources, &state, &process).await.map(|()| Arrival::New)
+                rejoin(&options, limit, deletion, &resources, &state, &process).await.map(|()| StartKind::New)
             }
             None => bootstrap(&options, &start, &resources, &state, &process).await,
         };
-        let arrival = arrival.inspect_err(log_refusal)?;
-        Ok::<_, StartError>((arrival, recover_replica(process.identity.node, &options, &resources, machine).await?))
+        let kind = kind.inspect_err(log_refusal)?;
+        Ok::<_, StartError>((kind, recover_replica(process.identity.node, &options, &resources, machine).await?))
     };
-    let (arrival, (machine, recovered)) = tokio::select! {
+    let (kind, (machine, recovered)) = tokio::select! {
         prepared = prepared => prepared?,
         () = process.closing() => return Err(StartError::Closed),
     };
-    let may_be_successor = start.replace_wiped && arrival != Arrival::New;
+    let successor_resources = (kind == StartKind::Successor).then(|| resources.clone());
     let starting = Starting { options, start, process, resources, owner, state, inbox, registration };
-    let node = starting.run(machine, recovered, arrival)?;
-    if may_be_successor && let Err(error) = Box::pin(node.finish_replacement(limit)).await {
+    let node = starting.run(machine, recovered, kind)?;
+    if let Some(resources) = successor_resources
+        && let Err(error) = Box::pin(node.finish_replacement(resources, limit)).await
+    {
         node.shutdown().await;
         return Err(error);
+    }
+    if kind == StartKind::Restarted {
+        node.wait_for_added_addresses().await;
     }
     Ok(node)
 }
 
 fn log_refusal(error: &StartError) {
     match error {
-        StartError::Refused(refusal) => tracing::error!(%refusal, "cannot bootstrap a cluster with the listed peers"),
+        StartError::Refused(refusal) => tracing::error!(%refusal, "cannot bootstrap a cluster"),
         StartError::NotTakenIn(refusal) => tracing::error!(%refusal, "the cluster rejected this node"),
         _ => {}
     }
@@ -283,7 +288,7 @@ impl Starting {
     }
 
     /// Spawns the event loop, which owns the group's storage from now on.
-    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start, arrival: Arrival) -> Result<Node, StartError> {
+    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start, kind: StartKind) -> Result<Node, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let transport = process.transport.clone();
@@ -318,7 +323,7 @@ impl Starting {
             runtime: Handle::current(),
         };
         let node = Node { shared: Arc::new(shared) };
-        node.background().spawn_tasks(&node.shared.options, arrival);
+        node.background().spawn_tasks(&node.shared.options, kind);
         node.answer_forwarded();
         registration.set_running(node.downgrade());
         let end = End { inbox, state, process, owner, registration, observers: start.observers, stop };

@@ -61,8 +61,9 @@ impl Routes {
     /// Records a handshake in either direction, which shows that the peer runs this transport.
     fn heard(&self, peer: (GroupId, NodeId), part: usize) {
         let mut routes = self.routes.write();
-        let Some(route) = routes.get_mut(&peer).filter(|route| route.has_failed) else { return };
-        if let Some(&candidate) = route.candidates.iter().find(|candidate| candidate.part == part) {
+        let Some(route) = routes.get_mut(&peer) else { return };
+        let Some(&candidate) = route.candidates.iter().find(|candidate| candidate.part == part) else { return };
+        if route.has_failed || candidate.has_tls && route.active.is_plain_text {
             self.switch(peer, route, candidate);
             route.has_failed = false;
         }
@@ -176,6 +177,9 @@ mod tests {
         assert_eq!([after(Routes::failed, 2), after(Routes::heard, 2), after(Routes::failed, 2)], [2; 3]);
         assert_eq!([after(Routes::failed, 2), after(Routes::failed, 2), after(Routes::failed, 0)], [0, 0, 2]);
         assert_eq!([after(Routes::heard, 1), after(Routes::heard, 0)], [2, 0]);
+        let secure = Candidate { part: 1, is_plain_text: false, has_tls: true };
+        routes.set(PEER, vec![secure, Candidate { part: 0, is_plain_text: true, has_tls: false }]);
+        assert_eq!([after(Routes::failed, 1), after(Routes::heard, 0), after(Routes::heard, 1)], [1, 0, 1]);
         routes.set(PEER, Vec::new());
         assert_eq!(routes.active(PEER), None);
     }

@@ -13,7 +13,7 @@ use crate::{
     bootstrap::{
         Missing, PROGRESS_INTERVAL, describe,
         form_cluster::{Answered, ask, first_entry},
-        join_cluster::{Petition, request_backoff, request_round},
+        join_cluster::{RequestKind, request_backoff, request_round},
     },
     clock::Clock,
     cluster::bootstrap_state::BootstrapState,
@@ -97,7 +97,7 @@ async fn search(
             }
             Some(SearchStep::Join { members }) => {
                 let members: Vec<Address> = members.iter().filter_map(|text| text.parse().ok()).collect();
-                let round = request_round(state, &*process.transport, &members, Petition::Join(role)).await;
+                let round = request_round(state, &*process.transport, &members, RequestKind::Join(role)).await;
                 if let Some(cluster) = round.decided(state, &mut undecided)? {
                     return Ok(Found::Existing(cluster));
                 }

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use coracle_core::{ClusterId, MemberRole};
 use coracle_replica::{Founder, Inquiry, JoinAnswer, JoinRefusal, JoinRequest, JoinRole, members};
-use coracle_transport::{Address, Transport, links::Backoff};
+use coracle_transport::{Address, Introduction, Transport, links::Backoff};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
         replace,
     },
     cluster::{
-        background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
+        addresses::dial_order, background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
         shared_state::MembershipState,
     },
     handle::Node,
@@ -31,11 +31,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay after the first round, usually long enough for the leader to commit the change.
 const FIRST_INTERVAL: Duration = Duration::from_millis(10);
 
-const NO_REPLACEMENTS: &str = "the leader runs a version that does not replace members";
-
 /// The request that a new node sends to the members.
 #[derive(Clone, Copy)]
-pub(super) enum Petition {
+pub(super) enum RequestKind {
     Join(JoinRole),
     /// Take the place of the member at this node's address.
     Replace,
@@ -50,13 +48,13 @@ pub(super) async fn join_cluster(
     state: &BootstrapState,
     process: &Process,
     members: &[Address],
-    petition: Petition,
+    kind: RequestKind,
     missing: &mut Vec<Missing>,
 ) -> Result<ClusterId, JoinRefusal> {
     state.begin_joining();
     let accepted = async {
         if !members.is_empty() {
-            return request_until_accepted(state, process, members, petition, missing).await;
+            return request_until_accepted(state, process, members, kind, missing).await;
         }
         loop {
             if let Some(suppressed) = process.pacer.progress_log.permit() {
@@ -142,13 +140,13 @@ async fn request_until_accepted(
     state: &BootstrapState,
     process: &Process,
     members: &[Address],
-    petition: Petition,
+    kind: RequestKind,
     missing: &mut Vec<Missing>,
 ) -> Result<ClusterId, JoinRefusal> {
     let mut progress_at = Instant::now() + PROGRESS_INTERVAL;
     let mut backoff = request_backoff();
     loop {
-        let round = request_round(state, &*process.transport, members, petition).await;
+        let round = request_round(state, &*process.transport, members, kind).await;
         if let Some(cluster) = round.decided(state, missing)? {
             return Ok(cluster);
         }
@@ -192,15 +190,15 @@ impl Round {
     }
 }
 
-/// Sends a petition to one member.
+/// Sends the request to one member. Returns `None` if its version does not know this kind.
 async fn send(
     state: &BootstrapState,
     transport: &dyn Transport,
     to: &Address,
-    petition: Petition,
-) -> Result<JoinAnswer, String> {
-    let Petition::Join(role) = petition else {
-        return replace::send_request(state, transport, to).await?.ok_or_else(|| NO_REPLACEMENTS.to_owned());
+    kind: RequestKind,
+) -> Result<Option<JoinAnswer>, String> {
+    let RequestKind::Join(role) = kind else {
+        return replace::send_request(state, transport, to).await;
     };
     let request = JoinRequest {
         group: state.own.group,
@@ -208,7 +206,7 @@ async fn send(
         role,
         cluster_name: state.own.cluster_name.clone(),
     };
-    Ok(inquire_as(&state.machine, transport, to, &Inquiry::Join(request)).await?.0)
+    Ok(Some(inquire_as(&state.machine, transport, to, &Inquiry::Join(request)).await?.0))
 }
 
 /// Tries each address in turn, following redirects to the leader.
@@ -216,16 +214,21 @@ pub(super) async fn request_round(
     state: &BootstrapState,
     transport: &dyn Transport,
     addresses: &[Address],
-    petition: Petition,
+    kind: RequestKind,
 ) -> Round {
     let own = &state.own;
     let mut missing = Vec::new();
-    let mut other_name = None;
+    let mut refused = None;
     for address in addresses.iter().filter(|address| !own.addresses.contains(&address.to_string())) {
         let mut targets = VecDeque::from([address.clone()]);
         let mut is_redirected = false;
         while let Some(target) = targets.pop_front() {
-            let reason = match send(state, transport, &target, petition).await {
+            let Some(answer) = send(state, transport, &target, kind).await.transpose() else {
+                let why = format!("the node at {target} runs a version that does not replace members");
+                refused = Some(JoinRefusal::Membership { why });
+                continue;
+            };
+            let reason = match answer {
                 Ok(JoinAnswer::Accepted { cluster, membership, index }) => {
                     return match members(&membership, cluster) {
                         Ok(membership) => Round::Accepted(MembershipHint { index, membership }),
@@ -234,13 +237,16 @@ pub(super) async fn request_round(
                 }
                 // The remaining addresses may still belong to this node's cluster.
                 Ok(JoinAnswer::Refused(refusal @ JoinRefusal::ClusterName { .. })) => {
-                    other_name = Some(refusal);
+                    refused = Some(refusal);
                     continue;
                 }
                 Ok(JoinAnswer::Refused(refusal)) => return Round::Refused(refusal),
                 Ok(JoinAnswer::AskLeader { addresses }) => {
                     if !is_redirected {
-                        targets.extend(addresses.iter().filter_map(|text| text.parse().ok()));
+                        targets.extend(dial_order(
+                            &Introduction::parse_addresses(&own.addresses),
+                            Introduction::parse_addresses(&addresses),
+                        ));
                     }
                     is_redirected = true;
                     continue;
@@ -250,10 +256,7 @@ pub(super) async fn request_round(
             missing.push((target.to_string(), reason));
         }
     }
-    if !missing.is_empty() && missing.iter().all(|(_, reason)| reason == NO_REPLACEMENTS) {
-        return Round::Refused(JoinRefusal::Membership { why: NO_REPLACEMENTS.to_owned() });
-    }
-    other_name.map_or(Round::Pending(missing), Round::Refused)
+    refused.map_or(Round::Pending(missing), Round::Refused)
 }
 
 impl Background {
@@ -268,11 +271,11 @@ impl Background {
         tokio::select! {
             biased;
             () = joined => {}
-            () = self.repeat_request(mode, Petition::Join(role)) => {}
+            () = self.repeat_request(mode, RequestKind::Join(role)) => {}
         }
     }
 
-    pub(super) async fn repeat_request(mut self, mode: BootstrapMode, petition: Petition) {
+    pub(super) async fn repeat_request(mut self, mode: BootstrapMode, kind: RequestKind) {
         let mut reported = None;
         let mut warn_at = Instant::now() + PROGRESS_INTERVAL;
         while self.wait(REQUEST_INTERVAL).await {
@@ -285,7 +288,7 @@ impl Background {
             let mut addresses = mode.addresses();
             let others: Vec<Address> = known.filter(|address| !addresses.contains(address)).collect();
             addresses.extend(others);
-            match request_round(&self.state.bootstrap, &*self.transport, &addresses, petition).await {
+            match request_round(&self.state.bootstrap, &*self.transport, &addresses, kind).await {
                 Round::Accepted(hint) => {
                     let is_own = self.state.bootstrap.cluster() == Some(hint.membership.cluster);
                     if is_own && self.state.bootstrap.add_hint(hint) {

@@ -53,7 +53,7 @@ use tracing::Instrument;
 
 use crate::{
     bootstrap::{
-        find_cluster::Found, join_cluster::Petition, moved::MovedMembers, persist::Restored, tombstone::Deletion,
+        find_cluster::Found, join_cluster::RequestKind, moved::MovedMembers, persist::Restored, tombstone::Deletion,
     },
     cluster::{
         background::Background,
@@ -68,14 +68,13 @@ use crate::{
 /// Interval between progress log lines while a bootstrap waits for other nodes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The way in which a node has come to its cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum StartKind {
     /// The store already had the cluster.
     Restarted,
     /// The node has bootstrapped or joined it.
     New,
-    /// The node has begun to replace a member.
+    /// The node is replacing a member, possibly since an earlier start.
     Successor,
 }
 
@@ -90,7 +89,7 @@ pub(crate) async fn bootstrap(
     resources: &Resources,
     state: &Arc<SharedNodeState>,
     process: &Process,
-) -> Result<Arrival, StartError> {
+) -> Result<StartKind, StartError> {
     let limit = start.bootstrap_limit();
     let inferred = start.inferred_machine.map(|kind| MachineId::new(kind, None));
     let restored = {
@@ -115,7 +114,11 @@ pub(crate) async fn bootstrap(
         state.set_membership(restored.membership);
         state.set_peers(records(&restored.latest));
         state.bootstrap.complete(restored.cluster, restored.first);
-        return Ok(Arrival::Restarted);
+        return Ok(if restored.is_successor && start.replace_wiped {
+            StartKind::Successor
+        } else {
+            StartKind::Restarted
+        });
     }
     if let Some(cluster) = state.bootstrap.cluster() {
         let what = format!(
@@ -127,9 +130,9 @@ pub(crate) async fn bootstrap(
         Err(refusal) if start.replace_wiped && replace::is_wiped(&refusal) => {
             let cluster =
                 replace::request_replacement(&state.bootstrap, process, &options.founding, limit, refusal).await?;
-            complete_join(resources, state, cluster, None).await.map(|()| Arrival::Successor)
+            complete_join(resources, state, cluster, Former::Wiped).await.map(|()| StartKind::Successor)
         }
-        entered => entered.map(|()| Arrival::New),
+        entered => entered.map(|()| StartKind::New),
     }
 }
 
@@ -149,7 +152,7 @@ async fn enter(
         BootstrapMode::Peers(peers) => peers,
         BootstrapMode::Join(_) | BootstrapMode::Standby => {
             let cluster = join(options, limit, state, process).await?;
-            return complete_join(resources, state, cluster, None).await;
+            return complete_join(resources, state, cluster, Former::Nothing).await;
         }
         BootstrapMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, process).await,
     };
@@ -183,7 +186,7 @@ pub(crate) async fn rejoin(
         return Err(Configuration::ReplicaDeleted { group }.into());
     }
     let cluster = join(options, limit, state, process).await?;
-    complete_join(resources, state, cluster, Some(deletion)).await
+    complete_join(resources, state, cluster, Former::Deleted(deletion)).await
 }
 
 /// Joins the cluster that the discovered nodes belong to, or bootstraps a new cluster with them.
@@ -199,7 +202,7 @@ async fn discover(
     match timeout(limit, finding).await {
         Ok(found) => match found? {
             Found::New(first, membership) => complete_formation(resources, state, first, &membership).await,
-            Found::Existing(cluster) => complete_join(resources, state, cluster, None).await,
+            Found::Existing(cluster) => complete_join(resources, state, cluster, Former::Nothing).await,
         },
         Err(_) => Err(timed_out(limit, &state.bootstrap.missing())),
     }
@@ -247,7 +250,7 @@ async fn join(
         &state.bootstrap,
         process,
         &members,
-        Petition::Join(options.join_role),
+        RequestKind::Join(options.join_role),
         &mut missing,
     );
     match timeout(limit, joining).await {
@@ -256,18 +259,25 @@ async fn join(
     }
 }
 
+/// The replica that a joining node follows.
+enum Former {
+    Nothing,
+    Wiped,
+    Deleted(Deletion),
+}
+
 /// Persists the cluster ID after a join is accepted. The node must not acknowledge anything before that (C2).
 async fn complete_join(
     resources: &Resources,
     state: &SharedNodeState,
     cluster: ClusterId,
-    deletion: Option<Deletion>,
+    former: Former,
 ) -> Result<(), StartError> {
     let own = state.own().clone();
     let machine = state.bootstrap.machine.clone();
-    let persisting = resources.blocking(move |resources| match deletion {
-        Some(deletion) => Ok(persist::persist_rejoin(resources, &own, cluster, machine, deletion)?),
-        None => Ok(persist::persist_join(resources, &own, cluster, machine)?),
+    let persisting = resources.blocking(move |resources| match former {
+        Former::Deleted(deletion) => Ok(persist::persist_rejoin(resources, &own, cluster, machine, deletion)?),
+        _ => Ok(persist::persist_join(resources, &own, cluster, machine, matches!(former, Former::Wiped))?),
     });
     persisting.await?;
     tracing::info!(%cluster, "joining the cluster");
@@ -363,9 +373,9 @@ fn decode_answer<A: Wire>(answer: &[u8]) -> Result<A, String> {
 }
 
 impl Background {
-    pub(crate) fn spawn_tasks(self, options: &GroupOptions, arrival: Arrival) {
+    pub(crate) fn spawn_tasks(self, options: &GroupOptions, kind: StartKind) {
         let mode = &options.founding;
-        if matches!(mode, BootstrapMode::Join(_) | BootstrapMode::Discover(_)) && arrival != Arrival::Successor {
+        if matches!(mode, BootstrapMode::Join(_) | BootstrapMode::Discover(_)) && kind != StartKind::Successor {
             tokio::spawn(self.clone().keep_joining(mode.clone(), options.join_role).in_current_span());
         }
         tokio::spawn(self.look_after_members(MovedMembers::new(mode.clone())).in_current_span());

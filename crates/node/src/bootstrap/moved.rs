@@ -277,14 +277,15 @@ impl Background {
             } else {
                 self.new_addresses(&status, member).await
             };
+            // Members that have moved may have swapped addresses, so they are not checked against the others.
+            let mut others = Membership::new(status.membership.cluster, Vec::new());
             if moved.is_none() && outdated.contains(&member.id) {
+                others.clone_from(&status.membership);
                 moved = self.configured_addresses(member).await;
             }
             let Some((addresses, client_address)) = moved else { continue };
             let record = NodeRecord { addresses, client_address, role, ..member.clone() };
-            // Skip the check against other members' addresses, since members may have swapped addresses.
-            let nobody = Membership::new(status.membership.cluster, Vec::new());
-            match conflict(&nobody, &record).or_else(|| reach::conflict(&status.membership, &record)) {
+            match conflict(&others, &record).or_else(|| reach::conflict(&status.membership, &record)) {
                 Some(refusal) => {
                     if let Some(suppressed) = self.state.moved_log.permit() {
                         tracing::warn!(%refusal, suppressed, "cannot update a member's addresses");

@@ -31,6 +31,7 @@ pub(super) struct Restored {
     /// The leader that has contradicted this replica (C36).
     pub(super) contradicted_by: Option<NodeId>,
     pub(super) addresses: AddressHistory,
+    pub(super) is_successor: bool,
 }
 
 impl Restored {
@@ -74,7 +75,15 @@ pub(super) fn restore(
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     let contradicted_by = side.contradicted_by(cluster);
     let latest = latest.ok_or_else(no_membership)?;
-    Ok(Some(Restored { cluster, first, latest, membership, contradicted_by, addresses }))
+    Ok(Some(Restored {
+        cluster,
+        first,
+        latest,
+        membership,
+        contradicted_by,
+        addresses,
+        is_successor: side.is_successor,
+    }))
 }
 
 /// Returns the side log of a node that is new to its cluster.
@@ -105,11 +114,12 @@ pub(super) fn persist_join(
     own: &Founder,
     cluster: ClusterId,
     machine: MachineId,
+    is_successor: bool,
 ) -> Result<(), StorageError> {
     let group = own.group;
     let Recovered { base, hard_state, .. } = Recovered::joining(cluster);
     let batch = LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) };
-    resources.store.log().write(&[new_side_log(own, machine).batch(group), batch])?;
+    resources.store.log().write(&[SideLog { is_successor, ..new_side_log(own, machine) }.batch(group), batch])?;
     persist_cluster(resources, group, cluster)
 }
 

@@ -4,12 +4,41 @@
 //! addresses, because dialing checks the host and a report proves nothing. `moved` handles a member that has none of
 //! them any more.
 
-use coracle_core::{NodeId, NodeRecord};
+use coracle_core::{NodeId, NodeRecord, Status};
 use coracle_replica::Wire;
 use coracle_transport::Address;
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::timeout};
 
-use crate::cluster::{addresses::Configured, applied::MemberQuestion, background::Background, request_header::Tag};
+use crate::{
+    cluster::{addresses::Configured, applied::MemberQuestion, background::Background, request_header::Tag},
+    handle::Node,
+};
+
+/// Number of maximum election timeouts for which a start waits for its record. An older leader never updates it.
+const RECORD_TIMEOUTS: u32 = 10;
+
+impl Node {
+    /// Waits for a limited time until the addresses that were added to this node's configuration are in its committed
+    /// record. A rolling restart may next remove the only address that the other members know.
+    pub(crate) async fn wait_for_added_addresses(&self) {
+        let own = self.shared.state.own();
+        let lacks_some = |status: &Status| {
+            let Some(record) = status.membership.node(own.id) else { return false };
+            let recorded = own.addresses.iter().filter(|address| record.addresses.contains(address)).count();
+            (1..own.addresses.len()).contains(&recorded)
+        };
+        if self.is_removed() || !lacks_some(&self.raft_status()) {
+            return;
+        }
+        let mut status = self.shared.status.clone();
+        let recorded = status.wait_for(|status| !lacks_some(status) && status.membership_index <= status.commit_index);
+        if timeout(self.election_timeout_max().saturating_mul(RECORD_TIMEOUTS), recorded).await.is_err() {
+            tracing::warn!(
+                "this node's new addresses are not recorded yet; keep the old ones until all members list them"
+            );
+        }
+    }
+}
 
 impl Background {
     fn question_about(&self, member: NodeId) -> Option<MemberQuestion> {

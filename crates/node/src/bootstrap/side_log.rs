@@ -62,6 +62,11 @@ pub(crate) fn record(log: &dyn LogStore, group: GroupId, contradiction: Contradi
     log.write(&[SideLog { contradiction: Some(contradiction), ..SideLog::read(log, group)? }.batch(group)])
 }
 
+/// Records that a successor has taken its predecessor's place.
+pub(super) fn clear_successor(log: &dyn LogStore, group: GroupId) -> Result<(), StorageError> {
+    log.write(&[SideLog { is_successor: false, ..SideLog::read(log, group)? }.batch(group)])
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SideLog {
     /// The cluster's first entry, which peers may request after the group's log has been compacted.
@@ -70,6 +75,8 @@ pub(super) struct SideLog {
     pub(super) contradiction: Option<Contradiction>,
     pub(super) deletion: Option<Deletion>,
     pub(super) addresses: AddressHistory,
+    /// Whether the node has yet to take the place of a wiped member. An empty no-op after the addresses marks this.
+    pub(super) is_successor: bool,
 }
 
 impl SideLog {
@@ -94,6 +101,7 @@ impl SideLog {
         {
             found.addresses = AddressHistory::decode(&entry.data).unwrap_or_default();
         }
+        found.is_successor = last_index > ADDRESSES_INDEX.0;
         Ok(found)
     }
 
@@ -116,6 +124,7 @@ impl SideLog {
             entries.resize(ADDRESSES_INDEX.0 as usize - 1 - no_ops.clone().count(), no_op(Bytes::new()));
         }
         entries.extend(no_ops.chain(has_addresses.then(|| no_op(self.addresses.encode()))));
+        entries.extend((has_addresses && self.is_successor).then(|| no_op(Bytes::new())));
         replacing_batch(GroupId(group.0 | SIDE_LOGS), entries)
     }
 }

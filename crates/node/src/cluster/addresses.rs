@@ -121,7 +121,7 @@ impl SharedNodeState {
 }
 
 /// Puts plain text last if both nodes can use TLS, and leaves it out if this node has no plain-text address itself.
-fn dial_order(own: &[Address], mut addresses: Vec<Address>) -> Vec<Address> {
+pub(crate) fn dial_order(own: &[Address], mut addresses: Vec<Address>) -> Vec<Address> {
     let is_usable = |address: &Address| address.is_tls() && own.iter().any(|own| network(own) == network(address));
     if own.iter().any(Address::is_tls) && addresses.iter().any(is_usable) {
         addresses.retain(|address| !address.is_plain_text() || own.iter().any(Address::is_plain_text));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{CallOff, Index, MemberRole, MembershipChange, NodeId, RejectReason};
+use coracle_core::{CallOff, Index, MemberRole, MembershipChange, NodeId, NodeRecord, RejectReason};
 use coracle_replica::RequestError;
 use tokio::{
     task::JoinSet,
@@ -13,8 +13,10 @@ use crate::handle::Node;
 
 /// Interval at which a wait rechecks what the status does not announce.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time that a voter has to respond before it counts as down.
-const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// Minimum interval between checks of the remaining voters.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Number of intervals for which a voter may be silent before it counts as down, which allows for a quick restart.
+const SILENT_INTERVALS: u32 = 5;
 
 /// Error from [`Node::wait_until_removed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -115,22 +117,26 @@ impl Node {
         }
     }
 
-    /// Returns once the voters that remain after the pending changes lack a responsive majority.
+    /// Returns once the voters that remain lack a responsive majority, both with and without those being promoted. The
+    /// leader aborts a stalled promotion separately, and then finishes the removal.
     async fn remaining_voters_are_down(&self) {
-        let patience = self.election_timeout_max().max(RESPONSE_TIMEOUT_MIN);
+        let interval = self.election_timeout_max().max(CHECK_INTERVAL_MIN);
         loop {
-            sleep(patience).await;
+            sleep(interval).await;
             let mut questions = JoinSet::new();
-            for member in &self.raft_status().membership.nodes {
-                if matches!(member.role, MemberRole::Voter | MemberRole::Promotable) {
+            for &NodeRecord { id, role, .. } in &self.raft_status().membership.nodes {
+                if matches!(role, MemberRole::Voter | MemberRole::Promotable) {
                     let node = self.clone();
-                    let id = member.id;
-                    questions
-                        .spawn(async move { node.wait_until_applied(id, Index::ZERO, 2 * patience).await.is_ok() });
+                    questions.spawn(async move {
+                        (role, node.wait_until_applied(id, Index::ZERO, SILENT_INTERVALS * interval).await.is_ok())
+                    });
                 }
             }
             let responses = questions.join_all().await;
-            if 2 * responses.iter().filter(|has_responded| **has_responded).count() <= responses.len() {
+            let voters: Vec<_> = responses.iter().copied().filter(|(role, _)| *role == MemberRole::Voter).collect();
+            let has_majority =
+                |asked: &[(MemberRole, bool)]| 2 * asked.iter().filter(|(_, is_up)| *is_up).count() > asked.len();
+            if !has_majority(&voters) && !has_majority(&responses) {
                 return;
             }
         }

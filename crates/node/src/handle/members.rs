@@ -225,6 +225,12 @@ impl Node {
                         reason = error.to_string();
                         continue;
                     }
+                    if address.is_plain_text()
+                        && addresses[0].is_tls()
+                        && let Some(suppressed) = state.moved_log.permit()
+                    {
+                        tracing::warn!(%address, suppressed, "cannot reach a peer over TLS; falling back to plain text");
+                    }
                     reason = match transport.ask(address, question.clone()).await.map(Progress::decode) {
                         Ok(Progress::Answered(answer)) => return Ok(answer),
                         Ok(Progress::Unsupported) if !may_have_arrived => {

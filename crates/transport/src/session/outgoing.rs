@@ -115,7 +115,7 @@ async fn connect<'a, A: Adapter>(
             let introduced = timeout(shared.options.handshake_timeout, session.introduce(host, hello, &listed)).await;
             let Err(error) = introduced.unwrap_or(Err(SessionError::Timeout)) else {
                 if let Some(tls) = tried_tls.filter(|_| address.is_plain_text()) {
-                    tracing::warn!(%tls, %address, "cannot reach a peer over TLS; falling back to plain text");
+                    shared.fell_back(tls, address);
                 }
                 return Some((address.clone(), session));
             };

@@ -30,6 +30,7 @@ pub(super) struct Shared {
     /// One permit per inbound connection that is still in the handshake.
     pub(super) handshakes: Arc<Semaphore>,
     log: LogLimit,
+    fallback_log: LogLimit,
 }
 
 impl Shared {
@@ -43,12 +44,20 @@ impl Shared {
             host: OnceLock::new(),
             faults: Arc::default(),
             log: LogLimit::new(LOG_LINES_MAX, LOG_INTERVAL),
+            fallback_log: LogLimit::new(1, LOG_INTERVAL),
         }
     }
 
     /// Returns each line with its peers.
     pub(super) fn lines(&self) -> impl Iterator<Item = (Line, &Peers)> {
         iter::once((Line::Main, &self.peers)).chain(self.urgent.iter().map(|peers| (Line::Urgent, peers)))
+    }
+
+    /// Logs a plain-text connection to a peer whose TLS address has failed.
+    pub(super) fn fell_back(&self, tls: &Address, address: &Address) {
+        if let Some(suppressed) = self.fallback_log.permit() {
+            tracing::warn!(%tls, %address, suppressed, "cannot reach a peer over TLS; falling back to plain text");
+        }
     }
 
     /// Counts and logs the error that closed an inbound connection.

@@ -1,6 +1,9 @@
 //! Membership calls that are safe to follow.
 
-use coracle::{JoinError, JoinRole, MemoryNetwork, RemovalError};
+use coracle::{
+    JoinError, JoinRole, MemoryNetwork, RemovalError,
+    core::{MembershipChange, NodeId, NodeRecord},
+};
 
 use super::{MINUTE, THREE, bootstrap, empty_node, members};
 use crate::common::{get, leader};
@@ -17,6 +20,19 @@ async fn c16_member_can_be_stopped_as_soon_as_leave_returns() {
         nodes[1 - leaving].db().put("boat", "dory").await.unwrap();
         assert_eq!(members(&nodes[1 - leaving]), [format!("voter {}", THREE[1 - leaving])]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c16_leave_outlasts_a_joining_node_that_has_died() {
+    let network = MemoryNetwork::new();
+    let nodes = bootstrap(2, |at| empty_node(&network, at)).await;
+    let leader = leader(&nodes).await;
+    let own = nodes[leader].raft_status().membership.nodes[0].clone();
+    let dead = NodeRecord { id: NodeId(3), addresses: vec![THREE[2].to_owned()], ..own };
+    nodes[leader].change_membership(MembershipChange { set: vec![dead], remove: Vec::new() }).await.unwrap();
+    nodes[leader].leave(nodes[1 - leader].id()).await.unwrap();
+    network.isolate(2 - leader as u64);
+    nodes[leader].db().put("boat", "dory").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

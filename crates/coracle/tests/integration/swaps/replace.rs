@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use coracle::{BuildError, Builder, FoundingRefusal, MemoryNetwork, Node, StartError};
-use tokio::time::Instant;
+use coracle::{BuildError, Builder, FoundingRefusal, MemoryNetwork, Node, StartError, open_store};
+use tokio::time::{Instant, sleep};
 
 use super::{MINUTE, THREE, bootstrap, empty_node, members};
 use crate::common::get;
@@ -33,6 +33,32 @@ async fn c01_members_in_memory_restart_in_turn_with_one_configuration() {
         assert_eq!(nodes[at].db().increment("restarts", 1).await.unwrap(), round);
     }
     assert_eq!(get(&nodes[2].db(), "boat").await.as_deref(), Some("coracle"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c01_successor_waits_again_after_a_restart_but_not_once_it_has_been_a_member() {
+    let network = MemoryNetwork::new();
+    let nodes = bootstrap(3, |at| replacing(&network, at)).await;
+    nodes[0].shutdown().await;
+    let store = open_store(&"memory:".parse().unwrap()).unwrap();
+    let start = || replacing(&network, 0).store(store.clone()).peers(THREE).build();
+    // It is cut off as soon as it has been accepted.
+    let (interrupted, ()) = tokio::join!(start(), async {
+        while store.identity().unwrap().is_none_or(|identity| identity.clusters.is_empty()) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        network.isolate(1);
+    });
+    if let Ok(node) = interrupted {
+        node.shutdown().await;
+    }
+    network.heal();
+    let successor = start().await.unwrap();
+    assert_eq!(members(&successor), THREE.map(|address| format!("voter {address}")));
+    nodes[1].leave(successor.id()).await.unwrap();
+    successor.shutdown().await;
+    start().await.unwrap();
+    assert_eq!(members(&nodes[1]).len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,6 +68,8 @@ async fn c01_two_rolling_restarts_move_a_cluster_from_its_own_transport_to_a_bui
         let addresses = [own[at], &sockets[at]];
         nodes[at] = cluster.builder(at, &addresses[usize::from(restart > 3)..]).build().await.unwrap();
         sockets[at] = nodes[at].addresses().last().unwrap().to_string();
+        let status = nodes[at].raft_status();
+        assert!(status.membership.node(status.id).unwrap().addresses.contains(&sockets[at]), "{restart}");
         assert_eq!(nodes[at].db().increment("restarts", 1).await.unwrap(), restart);
     }
     sockets.sort();

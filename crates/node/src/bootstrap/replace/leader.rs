@@ -126,7 +126,9 @@ impl SharedNodeState {
         }
         let refused = |why: &str| JoinAnswer::Refused(JoinRefusal::Membership { why: why.to_owned() });
         let is_accepted = is_recorded(status, request.record.id);
+        let voters = former.iter().filter(|id| status.membership.is_voter(**id)).count();
         let answer = match (former.first(), self.replacements.silence.get()) {
+            _ if voters > 1 => refused("several voters have this node's addresses"),
             (Some(member), Some(silence)) => {
                 self.replacements.add(request.record);
                 self.record_work.notify_waiters();
@@ -146,14 +148,27 @@ impl Background {
     /// Replaces a successor's predecessors, if dialing their addresses confirms its request.
     pub(crate) async fn replace_with(self, successor: NodeRecord) {
         let status = self.status.borrow().clone();
-        let Some(change) = change_for(&status.membership, &successor) else { return };
+        let mut record = successor.clone();
         for former in predecessors(&status.membership, &successor) {
-            if let Err(reason) = self.check_successor(former, &successor).await {
-                if let Some(suppressed) = self.state.moved_log.permit() {
-                    tracing::warn!(member = %former.id, successor = %successor.id, reason, suppressed, "cannot replace a member");
+            match self.check_successor(former, &successor).await {
+                // An address that the successor does not know, but answers at, belongs to a proxy.
+                Ok(reached) => {
+                    let proxies =
+                        former.addresses.iter().filter(|it| reached.contains(it) && !record.addresses.contains(it));
+                    record.addresses.extend(proxies.cloned().collect::<Vec<_>>());
                 }
-                return;
+                Err(reason) => {
+                    if let Some(suppressed) = self.state.moved_log.permit() {
+                        tracing::warn!(member = %former.id, successor = %successor.id, reason, suppressed, "cannot replace a member");
+                    }
+                    return;
+                }
             }
+        }
+        let Some(change) = change_for(&status.membership, &record) else { return };
+        // A proxy's address must not add a predecessor that has not been checked.
+        if change.remove.len() != predecessors(&status.membership, &successor).count() {
+            return;
         }
         probes::SUCCESSOR_CHECKED.widen();
         let voter = change.remove.iter().find(|id| status.membership.is_voter(**id));
@@ -169,9 +184,10 @@ impl Background {
         }
     }
 
-    /// Checks that the successor answers at one of a member's addresses, and the member at none. A request alone proves
-    /// nothing, because any node certificate may send one, whereas dialing checks the host.
-    async fn check_successor(&self, former: &NodeRecord, successor: &NodeRecord) -> Result<(), &'static str> {
+    /// Returns those of a member's addresses at which the successor answers. Fails if there is none, or the member
+    /// answers. A request alone proves nothing, because any node certificate may send one, whereas dialing checks the
+    /// host.
+    async fn check_successor(&self, former: &NodeRecord, successor: &NodeRecord) -> Result<Vec<String>, &'static str> {
         let state = &self.state;
         let question = question_for(state.own(), former, former.addresses.clone());
         let mut questions = ask_all(&self.transport, &question, state.possible_addresses(former.id));
@@ -180,15 +196,15 @@ impl Background {
                 && (&answer.addresses, &answer.client_address) == (&successor.addresses, &successor.client_address)
                 && answer.state.cluster().is_none_or(|cluster| Some(cluster) == state.bootstrap.cluster())
         };
-        let mut is_found = false;
+        let mut reached = Vec::new();
         while let Some(answered) = questions.join_next().await {
-            let Ok((_, Ok(answer))) = answered else { continue };
+            let Ok((address, Ok(answer))) = answered else { continue };
             if (answer.id, answer.incarnation) == (former.id, former.incarnation) {
                 return Err("the member is still running");
             }
-            is_found |= is_successor(&answer);
+            reached.extend(is_successor(&answer).then(|| address.to_string()));
         }
-        if is_found { Ok(()) } else { Err("the successor does not answer at the member's addresses") }
+        if reached.is_empty() { Err("the successor does not answer at the member's addresses") } else { Ok(reached) }
     }
 }
 

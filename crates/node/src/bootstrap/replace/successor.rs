@@ -11,12 +11,13 @@ use super::{ReplaceRequest, predecessors};
 use crate::{
     bootstrap::{
         decode_answer,
-        join_cluster::{Petition, join_cluster},
-        timed_out,
+        join_cluster::{RequestKind, join_cluster},
+        side_log, timed_out,
     },
     cluster::{bootstrap_state::BootstrapState, request_header::Tag},
     error::StartError,
     handle::Node,
+    io::resources::Resources,
     options::BootstrapMode,
     process::Process,
 };
@@ -62,7 +63,7 @@ pub(crate) async fn request_replacement(
     tracing::warn!("this node has no data, but its cluster exists; asking to replace the member at its address");
     let mut missing = Vec::new();
     let members = mode.addresses();
-    let joining = join_cluster(state, process, &members, Petition::Replace, &mut missing);
+    let joining = join_cluster(state, process, &members, RequestKind::Replace, &mut missing);
     match timeout(limit, joining).await {
         Ok(Ok(cluster)) => Ok(cluster),
         Ok(Err(JoinRefusal::Membership { why })) => {
@@ -74,36 +75,34 @@ pub(crate) async fn request_replacement(
     }
 }
 
-impl Node {
-    /// Returns whether this node may be a successor that has not taken its predecessor's place yet.
-    fn is_replacing(&self, status: &Status) -> bool {
-        let membership = &status.membership;
-        let Some(own) = membership.node(status.id) else { return !self.is_removed() };
-        predecessors(membership, own).any(|former| match own.role {
-            MemberRole::Learner | MemberRole::Promotable => true,
-            MemberRole::Voter => membership.is_joint() && former.role == MemberRole::Retiring,
-            MemberRole::Retiring | MemberRole::Demoting => false,
-        })
-    }
+/// Returns whether a successor has taken its predecessor's place, by a committed change.
+fn has_replaced(status: &Status) -> bool {
+    let membership = &status.membership;
+    let Some(own) = membership.node(status.id) else { return false };
+    let is_pending = predecessors(membership, own).any(|former| match own.role {
+        MemberRole::Learner | MemberRole::Promotable => true,
+        MemberRole::Voter => membership.is_joint() && former.role == MemberRole::Retiring,
+        MemberRole::Retiring | MemberRole::Demoting => false,
+    });
+    !is_pending && status.membership_index <= status.commit_index
+}
 
-    /// If this node is a successor, waits until the swap has committed. It keeps asking in the meantime, because the
-    /// leader aborts a change that stalls.
-    pub(crate) async fn finish_replacement(&self, limit: Duration) -> Result<(), StartError> {
-        if !self.is_replacing(&self.raft_status()) {
-            return Ok(());
-        }
+impl Node {
+    /// Waits until this successor's swap has committed. It keeps asking in the meantime, because the leader aborts a
+    /// change that stalls.
+    pub(crate) async fn finish_replacement(&self, resources: Resources, limit: Duration) -> Result<(), StartError> {
         let mut status = self.shared.status.clone();
-        let is_done = |status: &Status| !self.is_replacing(status) && status.membership_index <= status.commit_index;
+        let group = self.shared.options.group;
         let mode = self.shared.options.founding.clone();
         let finishing = async {
             tokio::select! {
                 biased;
-                done = status.wait_for(|status| is_done(status)) => done.is_ok(),
-                () = self.background().repeat_request(mode, Petition::Replace) => false,
+                done = status.wait_for(|status| has_replaced(status)) => done.is_ok(),
+                () = self.background().repeat_request(mode, RequestKind::Replace) => false,
             }
         };
         match timeout(limit, finishing).await {
-            Ok(true) => Ok(()),
+            Ok(true) => resources.blocking(move |it| Ok(side_log::clear_successor(&*it.store.log(), group)?)).await,
             Ok(false) => Err(StartError::Stopped(self.stopped().await)),
             Err(_) => {
                 let reason = "this node has not taken the place of the member at its address".to_owned();
