@@ -171,14 +171,14 @@ def test_secure_a_running_cluster(site: Site) -> None:
     section = MANUAL["security.md#enable-tls-on-a-running-cluster"]
     options = "--api 10.0.0.1:9590 --insecure" + serve.splitlines()[-1]
     both, plaintext = section.inline("coracle serve").replace("…", options), "/ip4/10.0.0.1/tcp/9490"
-    for command, port in [(both, 9490), (both.replace(plaintext, ""), 9491)]:
+    for command in [both, both.replace(plaintext, "")]:
         for host in NODES:
             starts = site.log(host).count("\nready")
             restart(host, for_host(command, host))
             until("the node is ready", lambda: site.log(host).count("\nready") > starts)  # noqa: B023
-            site.run(for_host(section.inline(f"coracle join /ip4/10.0.0.1/tcp/{port}"), host))
         site.check()
-    assert all(member["addresses"] == [f"/ip4/{host}/tcp/9491/tls"] for host, member in site.members().items())
+    expected = {host: [f"/ip4/{host}/tcp/9491/tls"] for host in NODES}
+    until("the records follow", lambda: {host: it["addresses"] for host, it in site.members().items()} == expected)
 
     for host in NODES:
         restart(host, for_host(serve.replace("9490", "9491"), host))

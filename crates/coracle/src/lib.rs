@@ -69,7 +69,7 @@
 //! | `tls` | no | TLS for peer and client connections |
 //! | `client` | no | The `client` module, a gRPC client for a remote cluster |
 //! | `metrics` | no | `Node::record_metrics`, which exports to the `metrics` crate |
-//! | `conformance` | no | `testing::check_store` and `testing::check_transport`, for your own adapters |
+//! | `conformance` | no | `testing::check_store` and similar checks for your own adapters |
 //!
 //! To leave sled out of your build, set `default-features = false` and enable `file-redb` and `tcp`. Such a build
 //! refuses to open a directory that still holds sled data, and leaves it untouched.
@@ -176,6 +176,10 @@ struct BackupGuide;
 #[cfg(all(doctest, feature = "memory"))]
 #[doc = include_str!("../../../docs/guides/state-machines.md")]
 struct StateMachineGuide;
+
+#[cfg(all(doctest, feature = "conformance", feature = "tcp"))]
+#[doc = include_str!("../../../docs/guides/adapters.md")]
+struct AdaptersGuide;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/groups.md")]
