@@ -32,6 +32,8 @@ pub(crate) enum Control {
     StateQuestioned,
     /// The store's files were deleted.
     StorageLost,
+    /// A successor has asked to replace a member, whose silence a hibernating leader would not notice.
+    SuccessorWaiting,
 }
 
 pub(crate) enum Item {

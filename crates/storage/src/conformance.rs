@@ -16,8 +16,8 @@
 //! | [`recovery`] | Corruption, torn writes, failed syncs, a full disk and opening twice; requires the optional [`Subject`] hooks |
 //!
 //! The rules are stated in the documentation for [`Store`], [`LogStore`](crate::LogStore),
-//! [`KvStore`](crate::KvStore) and [`SnapshotStore`](crate::SnapshotStore). The suite never cuts the power, so it cannot
-//! check that a store syncs. `coracle::testing::check_store` runs the suite and then a real cluster.
+//! [`KvStore`](crate::KvStore) and [`SnapshotStore`](crate::SnapshotStore). The suite never cuts the power, so it
+//! cannot check that a store syncs. `coracle::testing::check_store` runs the suite and then a real cluster.
 //!
 //! # Example
 //!

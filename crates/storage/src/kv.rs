@@ -176,8 +176,8 @@ pub trait KvEngine: Send + Sync {
 /// row is either stored, or refused as a whole with [`StorageError::Invalid`] and a text that gives the limit in
 /// "bytes". Keys and values may be empty, and keys are ordered bytewise.
 ///
-/// [`StorageError::Invalid`] is also the answer to a `write` during a replacement, and to `replace_add` or `replace_end`
-/// outside of one.
+/// [`StorageError::Invalid`] is also the answer to a `write` during a replacement, and to `replace_add` or
+/// `replace_end` outside of one.
 ///
 /// # Methods to implement
 ///

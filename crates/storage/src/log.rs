@@ -100,8 +100,8 @@ pub trait LogStore: Send + Sync {
     ///   backwards or beyond entries that it keeps, or repairs an entry that the log lacks.
     /// - [`StorageError::Full`](crate::StorageError::Full): nothing was written, and the caller retries the same write
     ///   later.
-    /// - Any other error, such as `Io` for a failed sync: the store rejects all further writes with `Stopped`, `recover`
-    ///   fails, and the caller stops permanently.
+    /// - Any other error, such as `Io` for a failed sync: the store rejects all further writes with `Stopped`,
+    ///   `recover` fails, and the caller stops permanently.
     fn write(&self, batches: &[LogBatch]) -> Result<()>;
 
     /// Reads the entries in `from..=to`, where `to` may lie beyond the log. Returns as many as fit in `bytes_max`, by

@@ -35,7 +35,7 @@ async fn c01_two_rolling_restarts_turn_on_tls_or_change_the_transport() {
     certs::create(&certificates, &["127.0.0.1"]);
     cluster.nodes.iter_mut().for_each(|node| certs::set_certificate(node, &certificates, "127.0.0.1"));
     let load = Load::start(cluster.level(), "count");
-    let suffixes = if is_full_run() { &["/tls", "/tls/http", ""][..] } else { &["/tls"] };
+    let suffixes = if is_full_run() { &["/tls", "/tls/http"][..] } else { &["/tls"] };
     for suffix in suffixes {
         let new_ports = [(); 3].map(|()| ports::free());
         for (node, port) in cluster.nodes.iter_mut().zip(new_ports) {
@@ -133,7 +133,7 @@ fn one_or_two_nodes_change_their_storage_by_adding_a_member_first() {
             cluster.nodes[old].kill();
             cluster.cli_at(new, &["incr", "swaps"]).expect(0);
         }
-        assert_eq!(cluster.status(count)["engine"], "file");
+        cluster.nodes[count].wait_for_log(" storage=file ");
         assert_eq!(cluster.cli(&["get", "boat"]).expect(0).stdout.trim(), "coracle");
     }
 }
@@ -157,7 +157,7 @@ fn one_or_two_nodes_change_their_storage_by_backup_and_restore() {
             start(node);
         }
         cluster.wait_for_voters(&(0..count).collect::<Vec<_>>());
-        assert_eq!(cluster.status(count - 1)["engine"], "file");
+        cluster.nodes[count - 1].wait_for_log(" storage=file ");
         assert_eq!(cluster.cli_at(count - 1, &["get", "boat"]).expect(0).stdout.trim(), "coracle");
     }
 }

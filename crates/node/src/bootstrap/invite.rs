@@ -320,7 +320,7 @@ impl Background {
             while replacement.try_join_next().is_some() {}
             let silent_for = |id| silent.get(&id).map_or(Duration::ZERO, |silence| silence.since.elapsed());
             if replacement.is_empty()
-                && let Some(successor) = self.state.replacements.take_due(&status, silent_for)
+                && let Some(successor) = self.state.take_due_successor(&status, silent_for)
             {
                 replacement.spawn(self.clone().replace_with(successor).in_current_span());
             }

@@ -253,6 +253,8 @@ pub(super) async fn request_round(
                 }
                 Ok(JoinAnswer::NotYet { reason }) | Err(reason) => reason,
             };
+            // Every follower redirects to the same leader.
+            missing.retain(|(asked, _): &Missing| *asked != target.to_string());
             missing.push((target.to_string(), reason));
         }
     }

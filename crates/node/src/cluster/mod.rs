@@ -16,6 +16,7 @@ pub(crate) mod moves;
 pub(crate) mod neighbors;
 pub(crate) mod own_problems;
 pub(crate) mod removal;
+pub(crate) mod replacements;
 pub(crate) mod request_header;
 pub(crate) mod shared_state;
 pub(crate) mod state_questions;

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    bootstrap::replace::Replacements,
     cluster::{
         addresses::AddressUpdates,
         applied::MemberQuestion,
@@ -22,6 +21,7 @@ use crate::{
         member_requests::MemberRequests,
         metadata::OwnMetadata,
         moves::{Announced, Moves, texts},
+        replacements::Replacements,
         state_questions::StateQuestions,
     },
     io::external::ExternalLink,

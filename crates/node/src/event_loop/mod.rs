@@ -324,6 +324,7 @@ impl EventLoop {
             Item::Control(Control::StateFailing) => return self.report_state_failure(),
             Item::Control(Control::StateQuestioned) => return self.answer_state_questions(),
             Item::Control(Control::StorageLost) => return self.replica.withdraw(now, Withdrawal::StorageLost),
+            Item::Control(Control::SuccessorWaiting) => return self.replica.wake(now),
             Item::DiskRoom { room, applied } => return self.set_disk_room(now, room, applied),
             Item::PeerProcess { peer, is_down } => return self.set_peer_down(now, peer, is_down),
             Item::LeaderPriority(priority) => return self.replica.set_leader_priority(now, priority),

@@ -77,8 +77,9 @@ impl GroupHost {
 
     /// Always answers, because an empty answer means that this process runs an older version.
     fn answer_successor(&self, request: ReplaceRequest) -> JoinAnswer {
-        let answer =
-            |hosted: HostedGroup| Some(hosted.state.answer_successor(&*hosted.state.status()?, request.clone()));
+        let answer = |hosted: HostedGroup| {
+            Some(hosted.state.answer_successor(&*hosted.state.status()?, request.clone(), &hosted.inbox))
+        };
         self.hosted(request.group).and_then(answer).unwrap_or_else(|| not_yet("the node is starting, or has no data"))
     }
 

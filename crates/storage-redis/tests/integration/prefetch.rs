@@ -7,10 +7,15 @@ use coracle_test_scope::{has_redis, require};
 
 use crate::common::Server;
 
+fn commands_processed(server: &Server) -> u64 {
+    let statistics = server.ask(&["INFO", "stats"]);
+    statistics.lines().find_map(|line| line.strip_prefix("total_commands_processed:")).unwrap().parse().unwrap()
+}
+
 #[test]
 fn prefetched_values_need_no_server_and_never_hide_a_write() {
     require!(has_redis());
-    let mut server = Server::start();
+    let server = Server::start();
     let store = server.open("n1");
     let kv = store.kv(GroupId(1)).unwrap();
     let keys: Vec<Bytes> = (0..3000).map(|key| key.to_string().into()).collect();
@@ -23,9 +28,10 @@ fn prefetched_values_need_no_server_and_never_hide_a_write() {
 
     kv.write(vec![KvOp::Put(keys[0].clone(), "new".into()), KvOp::Delete(keys[1].clone())], Index(2)).unwrap();
     assert_eq!([kv.get(&keys[0]).unwrap(), kv.get(&keys[1]).unwrap()], [Some("new".into()), None]);
-    server.kill();
-    store.close();
+    let before = commands_processed(&server);
     for (at, key) in keys.iter().enumerate().skip(2) {
         assert_eq!(kv.get(key).unwrap(), value(at), "key {at}");
     }
+    // The store keeps renewing its fence and checking the settings.
+    assert!(commands_processed(&server) - before < 1000);
 }

@@ -47,6 +47,7 @@ async fn c16_wait_until_removed_gives_a_definite_answer() {
     // The two voters that would remain have no majority.
     let down = (leader as u64 + 2) % 3 + 1;
     network.isolate(down);
+    tokio::time::sleep(MINUTE).await;
     nodes[leader].leave(leaving.id()).await.unwrap();
     let aborted = nodes[leader].wait_until_removed(leaving.id(), 10 * MINUTE).await;
     assert!(matches!(aborted, Err(RemovalError::StillMember { reason: Some(_) })), "{aborted:?}");

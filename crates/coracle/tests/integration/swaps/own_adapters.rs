@@ -104,10 +104,6 @@ impl Factory for Sockets {
     fn bind(&self) -> Address {
         "/ip4/127.0.0.1/tcp/0".parse().unwrap()
     }
-
-    fn frame_bytes_max(&self) -> Option<usize> {
-        None
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,12 +1,10 @@
 //! The leader's part in a replacement.
 
-use std::{collections::VecDeque, sync::OnceLock, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{MemberRole, Membership, MembershipChange, NodeId, NodeRecord, Status};
 use coracle_replica::{Answer, Asked, JoinAnswer, JoinRefusal, JoinRequest, JoinRole, Verdict};
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::{ReplaceRequest, predecessors};
 use crate::{
@@ -16,62 +14,14 @@ use crate::{
         reach,
     },
     cluster::{background::Background, shared_state::SharedNodeState},
-    inbox::Item,
+    inbox::{Control, Inbox, Item},
     internal::probes,
     observe::{event::NodeEvent, measurements::count},
     request::REPLACE_REQUEST,
 };
 
-/// Number of maximum election timeouts for which a member must be silent. One that has only moved announces itself
-/// sooner.
-const SILENT_TIMEOUTS: u32 = 30;
-/// Maximum number of waiting successors.
-const REQUESTS_MAX: usize = 16;
-/// Time after which a request that has not been repeated is dropped.
-const REQUEST_AGE_MAX: Duration = Duration::from_secs(10);
 const NO_LEADER: &str =
     "it has no leader; if a majority has lost its data, run `coracle recover` on the most up-to-date member";
-
-#[derive(Default)]
-pub(crate) struct Replacements {
-    /// The time for which a member must be silent. Unset if this node replaces no members.
-    silence: OnceLock<Duration>,
-    /// The waiting successors in their order of arrival, each with the time of its latest request.
-    requests: Mutex<VecDeque<(NodeRecord, Instant)>>,
-}
-
-impl Replacements {
-    pub(crate) fn enable(&self, election_timeout_max: Duration) {
-        self.silence.get_or_init(|| election_timeout_max.saturating_mul(SILENT_TIMEOUTS));
-    }
-
-    pub(crate) fn is_requested(&self) -> bool {
-        !self.requests.lock().is_empty()
-    }
-
-    fn add(&self, successor: NodeRecord) {
-        let mut requests = self.requests.lock();
-        let request = (successor, Instant::now());
-        match requests.iter().position(|(known, _)| *known == request.0) {
-            Some(at) => requests[at] = request,
-            None if requests.len() < REQUESTS_MAX => requests.push_back(request),
-            None => {}
-        }
-    }
-
-    /// Takes the first successor whose predecessors have been silent for long enough.
-    pub(crate) fn take_due(&self, status: &Status, silent_for: impl Fn(NodeId) -> Duration) -> Option<NodeRecord> {
-        let silence = *self.silence.get()?;
-        let mut requests = self.requests.lock();
-        requests.retain(|(_, at)| at.elapsed() < REQUEST_AGE_MAX);
-        let is_due = |(successor, _): &(NodeRecord, Instant)| {
-            change_for(&status.membership, successor)
-                .is_some_and(|change| change.remove.iter().all(|id| silent_for(*id) >= silence))
-        };
-        let at = requests.iter().position(is_due)?;
-        requests.remove(at).map(|(successor, _)| successor)
-    }
-}
 
 /// Returns the change that replaces a node's predecessors, unless it has none or another change is pending.
 fn change_for(membership: &Membership, successor: &NodeRecord) -> Option<MembershipChange> {
@@ -97,8 +47,21 @@ pub(crate) fn is_current(change: &MembershipChange, membership: &Membership) -> 
 }
 
 impl SharedNodeState {
+    /// Takes the first successor whose predecessors have been silent for long enough.
+    pub(crate) fn take_due_successor(
+        &self,
+        status: &Status,
+        silent_for: impl Fn(NodeId) -> Duration,
+    ) -> Option<NodeRecord> {
+        let silence = *self.replacements.silence.get()?;
+        self.replacements.take(|successor| {
+            change_for(&status.membership, successor)
+                .is_some_and(|change| change.remove.iter().all(|id| silent_for(*id) >= silence))
+        })
+    }
+
     /// Answers a successor. The leader notes the request, and acts on it in the background.
-    pub(crate) fn answer_successor(&self, status: &Status, request: ReplaceRequest) -> JoinAnswer {
+    pub(crate) fn answer_successor(&self, status: &Status, request: ReplaceRequest, inbox: &Inbox) -> JoinAnswer {
         let ReplaceRequest { group, record, cluster_name, machine } = request;
         let ours = &self.bootstrap.machine;
         if cluster_name == self.own().cluster_name && !ours.is_compatible(&machine) {
@@ -131,7 +94,7 @@ impl SharedNodeState {
             _ if voters > 1 => refused("several voters have this node's addresses"),
             (Some(member), Some(silence)) => {
                 self.replacements.add(request.record);
-                self.record_work.notify_waiters();
+                inbox.push_control(Control::SuccessorWaiting);
                 not_yet(&format!(
                     "member {member} must be silent for {silence:?}, and other membership changes must finish first"
                 ))

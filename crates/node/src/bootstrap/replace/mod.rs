@@ -19,7 +19,7 @@ use coracle_storage::MachineId;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
-    leader::{Replacements, is_current},
+    leader::is_current,
     successor::{is_wiped, request_replacement, send_request},
 };
 
