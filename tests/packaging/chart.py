@@ -184,8 +184,9 @@ def lost_volumes(release: Release) -> None:
         release.recreate(*numbers, volumes=True)
         release.check(f"lose the volumes of pods {numbers}")
         assert len(before - set(release.voters())) == len(numbers)
-        for pod in map(release.pod, numbers):
-            assert "--replace-wiped" in pod.exec("sh", "-c", "cat /proc/[0-9]*/cmdline"), "the admin pod was needed"
+        for number in numbers:
+            assert "asking to replace the member" in Path(f"coracle-{number}.log").read_text()
+        assert "removing member" not in Path("admin.log").read_text()
 
     release.delete(0, 1, 3, 4)
     release.recreate(2, volumes=True)
