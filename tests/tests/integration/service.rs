@@ -121,8 +121,8 @@ fn options_in_the_helm_chart_are_valid() {
         ("coracle-0", "69", "--peers /dns/coracle-0.coracle-nodes/tcp/9490,"),
         ("coracle-2", "69", "--peers"),
         ("coracle-3", "69", "--standby"),
-        ("coracle-1", "0", "--standby"),
-        ("coracle-1", "77", "--standby"),
+        ("coracle-1", "0", "--join"),
+        ("coracle-1", "77", "--join"),
     ] {
         let mut command = Command::new("sh");
         command.arg("-c").arg(&script).current_dir(&folder);
@@ -132,6 +132,7 @@ fn options_in_the_helm_chart_are_valid() {
         assert!(output.status.code() == Some(2) && error.contains("invalid filter \"a=b=c\""), "{pod}: {error}");
         assert!(arguments.starts_with(&format!("serve /dns/{pod}.coracle-nodes/tcp/9490 ")), "{arguments}");
         assert!(arguments.contains(way), "{arguments}");
+        assert_eq!(arguments.contains("--replace-wiped"), way != "--standby", "{arguments}");
     }
 }
 
