@@ -96,6 +96,25 @@ impl Connection {
         }
     }
 
+    /// Calls a script, and reads the persistence settings that followed it in the same round trip.
+    pub(crate) fn call_with_settings(&mut self, call: &Call) -> RequestResult<(Value, Settings)> {
+        let mut both = redis::pipe();
+        both.add_command(call.command(&self.hashes[call.script as usize])).cmd("CONFIG").arg("GET").arg("*append*");
+        let mut exchange = || {
+            self.inner.send_packed_command(&both.get_packed_pipeline())?;
+            Ok((self.inner.recv_response()?, self.inner.recv_response()?))
+        };
+        let exchanged: RedisResult<(Value, Value)> = exchange();
+        // A reply may still be unread, so the connection cannot be used again.
+        let (reply, settings) = exchanged.map_err(|error| RequestError::Disconnected(error.to_string()))?;
+        let reply = match reply.extract_error() {
+            Err(error) if error.code() == Some("NOSCRIPT") => return Ok((self.call(call)?, self.settings()?)),
+            other => other.map_err(|error| classify(&self.place, "call a script", &error))?,
+        };
+        let settings = if let Value::Array(values) = settings { reply::pairs(&values).ok() } else { None };
+        Ok((reply, Settings::new(settings.unwrap_or_default())))
+    }
+
     /// Sends a command that the server may deny. Returns `None` if it does.
     fn optional(&mut self, command: &Cmd) -> RequestResult<Option<Value>> {
         match self.command(command) {

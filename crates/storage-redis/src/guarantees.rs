@@ -1,4 +1,5 @@
-//! The server's durability guarantees. They are rechecked on every connection and renewal, because settings can change.
+//! The server's durability guarantees. They are rechecked on every connection, renewal and write, because settings can
+//! change.
 
 use coracle_storage::{Durability, StorageError};
 use redis::Value;
@@ -7,6 +8,7 @@ use crate::{
     connection::Connection,
     info::{Info, Restart},
     request_error::{RequestError, RequestResult},
+    script::Call,
     server::Server,
     settings::Settings,
 };
@@ -59,6 +61,19 @@ impl Guarantees {
 }
 
 impl Server {
+    /// Sends a write, and fails instead of acknowledging it if the server's persistence has become weaker.
+    pub(crate) fn write_durably(&self, connection: &mut Connection, call: &Call) -> RequestResult<Value> {
+        let expected = self.state().guarantees.by_settings;
+        if self.options.allow_weaker_durability || expected == Durability::Volatile {
+            return connection.call(call);
+        }
+        let (reply, settings) = connection.call_with_settings(call)?;
+        if settings.durability() < expected {
+            self.check_guarantees(connection)?;
+        }
+        Ok(reply)
+    }
+
     /// Rejects a server whose guarantees are too weak, and records them otherwise.
     pub(crate) fn check_guarantees(&self, connection: &mut Connection) -> RequestResult<()> {
         let settings = connection.settings()?;

@@ -193,19 +193,31 @@ end
 ";
 
 /// Reads the values of the first keys, up to a byte limit, but at least one. A key that has no value is returned as
-/// false. The result ends before a key that is in only one of the two structures, so that a plain read reports it.
+/// false. If a key is in only one of the two structures, the result leaves it out, so that a plain read reports it.
+/// Absent keys are checked with one command, because a call from Lua costs more than a lookup.
 ///
 /// KEYS: owner, keys, values. ARGV: epoch, maximum bytes, keys.
 const VALUES: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
-local answer, bytes = {'done'}, tonumber(ARGV[2])
+if redis.call('ZCARD', KEYS[2]) ~= redis.call('HLEN', KEYS[3]) then return {'done'} end
+local answer, absent, bytes = {'done'}, {}, tonumber(ARGV[2])
 for at = 3, #ARGV do
-  local value = redis.call('HGET', KEYS[3], ARGV[at])
-  if (not value) ~= (not redis.call('ZSCORE', KEYS[2], ARGV[at])) then break end
+  local value = false
+  if redis.call('ZSCORE', KEYS[2], ARGV[at]) then
+    value = redis.call('HGET', KEYS[3], ARGV[at])
+    if not value then break end
+    bytes = bytes - #value
+  else
+    absent[#absent + 1] = ARGV[at]
+  end
   answer[#answer + 1] = value
-  bytes = bytes - #(value or '')
   if bytes <= 0 then break end
+end
+if #absent > 0 then
+  for _, value in ipairs(redis.call('HMGET', KEYS[3], unpack(absent))) do
+    if value then return {'done'} end
+  end
 end
 return answer
 ";

@@ -260,7 +260,12 @@ impl Server {
 
     /// Sends a call. Its reply is valid only if no other store could take the fence meanwhile.
     fn call_once(&self, connection: &mut Connection, call: &Call) -> RequestResult<Vec<Value>> {
-        let values = self.check_reply(connection.call(call)?)?;
+        let reply = if call.script == script::Script::Write {
+            self.write_durably(connection, call)
+        } else {
+            connection.call(call)
+        };
+        let values = self.check_reply(reply?)?;
         if self.has_hold_expired() {
             self.renew(connection)?;
         }

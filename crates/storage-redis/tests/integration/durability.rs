@@ -244,6 +244,19 @@ fn store_stops_when_its_settings_become_unsafe() {
 }
 
 #[test]
+fn c18_first_write_with_weaker_persistence_is_not_acknowledged() {
+    require!(has_redis());
+    for (name, value) in [("appendonly", "no"), ("appendfsync", "everysec"), ("no-appendfsync-on-rewrite", "yes")] {
+        let server = Server::start();
+        let store = server.open("n1");
+        write(&store, 1);
+        server.ask(&["CONFIG", "SET", name, value]);
+        let error = store.log().write(&[append(2)]).unwrap_err().to_string();
+        assert!(error.contains("expected power-loss"), "{error}");
+    }
+}
+
+#[test]
 fn allowed_weaker_settings_lower_the_reported_durability() {
     require!(has_redis());
     let server = Server::start();
