@@ -144,7 +144,8 @@ pub enum Input {
 pub enum LogRead {
     /// Entries starting at the first requested index: at least one, and as many as fit within the byte limit.
     Entries(Vec<EntryBatch>),
-    /// The first requested entry is no longer in the log: it was compacted, or truncated after the request.
+    /// The first requested entry is no longer in the log: it was compacted, or truncated after the request. A store
+    /// returns this only at or below its base.
     Compacted,
     /// An entry does not match its checksum.
     Damaged {

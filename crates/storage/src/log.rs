@@ -43,7 +43,8 @@ pub struct RecoveredLog {
     pub hard_state: HardState,
     /// Log base: the index, term and membership at the last compacted entry.
     pub base: Base,
-    /// First index of each term in the log, in ascending order, including damaged entries.
+    /// First index of each term in the log, in ascending order, including damaged entries. Only entries above the base
+    /// count, so the first pair starts right after it, and the list is empty if there are no entries.
     pub terms: Vec<(Index, Term)>,
     /// All intact membership entries in the log, in ascending order.
     pub memberships: Vec<(Index, Membership)>,
@@ -71,7 +72,8 @@ impl RecoveredLog {
 /// # Rules
 ///
 /// - Group IDs, node IDs and cluster IDs use all 64 bits: each group `g` has a side log with the ID 2^63 + `g`. SQL
-///   integers are signed, so cast them. Indexes and terms stay below 2^63, except for `to` in a read.
+///   integers are signed, so cast them. Indexes and terms stay below 2^63, except for `to` in a read, so clamp it
+///   to the last index first.
 /// - A log that was never written is empty, with a default base and hard state.
 /// - Entries are stored with their kind and term, and may be empty or several MiB large. The store may divide them into
 ///   runs as it likes. [`RecoveredLog::memberships`] holds the decoded entries of kind `Membership`.
@@ -83,7 +85,8 @@ impl RecoveredLog {
 ///   truncated. A torn write is either complete or absent.
 pub trait LogStore: Send + Sync {
     /// Reads and syncs the log for `group`, so that any data that was only cached is on disk when this method returns.
-    /// The result includes up to roughly `tail_bytes_max` bytes of recent entries.
+    /// A store that syncs every write needs no further sync. The result includes the most recent entries that fit into
+    /// roughly `tail_bytes_max` bytes, which is all of them if the log is smaller.
     ///
     /// # Errors
     /// Fails if the log cannot be read, or if anything other than entry data is damaged, for example if an entry's term

@@ -255,7 +255,8 @@ fn invalid(what: String) -> StorageError {
     StorageError::Invalid(what)
 }
 
-/// Collects the entries for a log read, up to a byte limit but always at least one.
+/// Collects the entries for a log read, up to a byte limit but always at least one. The caller stops at the end of the
+/// requested range.
 #[derive(Debug)]
 pub struct Bounded {
     left: usize,

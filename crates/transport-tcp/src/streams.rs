@@ -71,6 +71,7 @@ impl StreamTransport {
     }
 
     /// Like [`StreamTransport::new`], with other limits and timeouts. A custom address never uses the TLS option.
+    /// `connect`, including any handshake of its own, must finish within `connect_timeout` plus `handshake_timeout`.
     ///
     /// # Panics
     /// Like [`StreamTransport::new`].

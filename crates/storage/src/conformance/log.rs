@@ -16,6 +16,7 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     recovery_returns_written_entries(factory());
     hard_state_is_written_with_entries(factory());
     truncation_works_at_any_index(factory);
+    truncation_without_append_is_durable(factory());
     one_write_updates_several_groups(factory());
     one_write_updates_a_hundred_groups(factory());
     numbers_use_all_64_bits(factory());
@@ -202,6 +203,15 @@ fn truncation_works_at_any_index<S: Subject>(factory: &impl Fn() -> S) {
     }
 }
 
+/// An append in the same batch would overwrite, and so hide, an entry that the truncation missed.
+fn truncation_without_append_is_durable<S: Subject>(subject: S) {
+    let log = subject.store().log();
+    write(&log, batch(vec![run(1, 1, 3)]));
+    write(&log, LogBatch { truncate_from: Some(Index(2)), ..batch(vec![]) });
+    drop(log);
+    check_log(subject, &Base::default(), &[run(1, 1, 1)]);
+}
+
 fn one_write_updates_several_groups<S: Subject>(subject: S) {
     let log = subject.store().log();
     let other = LogBatch { group: OTHER, hard_state: Some(hard_state(9, 9, 9)), ..batch(vec![run(1, 9, 1)]) };
@@ -280,9 +290,9 @@ fn reads_respect_byte_limit<S: Subject>(subject: S) {
     write(&log, batch(runs.to_vec()));
     let all = entries(&runs);
     for from in 1..=10_u64 {
-        for to in from..=12 {
+        for to in (from..=12).chain([u64::MAX]) {
             for bytes_max in [0, 40, 100, 10_000] {
-                let range = &all[from as usize - 1..(to as usize).min(10)];
+                let range = &all[from as usize - 1..to.min(10) as usize];
                 // The first entry is always returned, then as many as fit.
                 let sizes = range.iter().scan(0, |size, (_, _, entry)| {
                     *size += entry.size();
