@@ -186,9 +186,12 @@ mod tests {
         let mut output = Vec::new();
         let report = |_| queue.push("report".to_owned(), Priority::Ordinary);
         thread::scope(|scope| {
-            scope.spawn(|| (0..5).for_each(|_| queue.write_next(&mut output, report)));
+            scope.spawn(|| (0..4).for_each(|_| queue.write_next(&mut output, report)));
+            assert!(!queue.flush(Duration::from_millis(200)), "the report is still queued");
+        });
+        thread::scope(|scope| {
+            scope.spawn(|| queue.write_next(&mut output, report));
             assert!(queue.flush(Duration::from_secs(60)));
-            assert!(queue.state.lock().written >= 4);
         });
 
         assert!(output.ends_with(b"report"));
