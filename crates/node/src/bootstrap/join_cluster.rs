@@ -219,15 +219,18 @@ pub(super) async fn request_round(
     let own = &state.own;
     let mut missing = Vec::new();
     let mut refused = None;
+    let mut unsupported = None;
+    let mut is_considered = false;
     for address in addresses.iter().filter(|address| !own.addresses.contains(&address.to_string())) {
         let mut targets = VecDeque::from([address.clone()]);
         let mut is_redirected = false;
         while let Some(target) = targets.pop_front() {
             let Some(answer) = send(state, transport, &target, kind).await.transpose() else {
                 let why = format!("the node at {target} runs a version that does not replace members");
-                refused = Some(JoinRefusal::Membership { why });
+                unsupported = Some(JoinRefusal::Membership { why });
                 continue;
             };
+            is_considered |= matches!(answer, Ok(JoinAnswer::NotYet { .. }));
             let reason = match answer {
                 Ok(JoinAnswer::Accepted { cluster, membership, index }) => {
                     return match members(&membership, cluster) {
@@ -258,7 +261,8 @@ pub(super) async fn request_round(
             missing.push((target.to_string(), reason));
         }
     }
-    refused.map_or(Round::Pending(missing), Round::Refused)
+    // Only the leader has to know the request, so an older follower decides nothing.
+    refused.or(unsupported.filter(|_| !is_considered)).map_or(Round::Pending(missing), Round::Refused)
 }
 
 impl Background {

@@ -268,7 +268,8 @@ impl Background {
     /// On the leader, records new addresses for this node and for members that respond from theirs. Also records new
     /// metadata.
     async fn record_changes(self, status: Arc<Status>) {
-        let mut set = Vec::new();
+        let mut candidates = Vec::new();
+        let mut combined = status.membership.clone();
         let outdated = self.state.addresses.take_outdated();
         for member in &status.membership.nodes {
             let Some(role) = same_role(member.role) else { continue };
@@ -285,7 +286,13 @@ impl Background {
             }
             let Some((addresses, client_address)) = moved else { continue };
             let record = NodeRecord { addresses, client_address, role, ..member.clone() };
-            match conflict(&others, &record).or_else(|| reach::conflict(&status.membership, &record)) {
+            combined.nodes.iter_mut().filter(|node| node.id == record.id).for_each(|node| node.clone_from(&record));
+            candidates.push((conflict(&others, &record), record));
+        }
+        let mut set = Vec::new();
+        for (refusal, record) in candidates {
+            // Members that have all moved to another transport reach each other only at their new addresses.
+            match refusal.or_else(|| reach::conflict(&combined, &record)) {
                 Some(refusal) => {
                     if let Some(suppressed) = self.state.moved_log.permit() {
                         tracing::warn!(%refusal, suppressed, "cannot update a member's addresses");
