@@ -11,14 +11,14 @@ groups:
           description: "The cluster stays available as long as a majority is up. Check the other nodes with `coracle status`, then restart or replace this one."
       - alert: CoracleNoLeader
         # Nodes that are down export nothing, so fall back to `up` to detect a total outage.
-        expr: (sum by (job) (coracle_is_leader) or 0 * sum by (job) (up{job="coracle"})) < 1
+        expr: (sum by (job, group) (coracle_is_leader) or on (job) 0 * sum by (job) (up{job="coracle"})) < 1
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "The cluster has no leader and is rejecting writes"
           description: "Start enough nodes to form a quorum, and check the network between them. `coracle status` shows which nodes are reachable."
       - alert: CoracleNodeCutOff
-        expr: coracle_has_leader == 0 and on (job) coracle_is_leader == 1
+        expr: coracle_has_leader == 0 and on (job, group) coracle_is_leader == 1
         for: 1m
         labels: { severity: warning }
         annotations:

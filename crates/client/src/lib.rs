@@ -25,6 +25,8 @@
 //! replicas agree. [`Client::missing_nodes`] and [`Client::leave_out`] unblock a bootstrap that is waiting for missing
 //! nodes.
 //!
+//! With the `typed` feature, `typed::RemoteHandle` calls an application's typed state machine.
+//!
 //! To write your own client or server, use the generated messages and stubs in [`pb`].
 //! [`wire`] and [`status`] convert them to and from [`coracle_kv`] types.
 
@@ -43,6 +45,8 @@ mod rpc_status;
 pub mod status;
 #[cfg(feature = "tls")]
 mod tls;
+#[cfg(feature = "typed")]
+pub mod typed;
 mod watch;
 pub mod wire;
 

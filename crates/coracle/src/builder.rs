@@ -1,5 +1,7 @@
 //! The node builder.
 
+use std::sync::Arc;
+
 use coracle_node::{BootstrapControl, BootstrapMode, DiscoveredNodes, NodeOptions, identify};
 use coracle_transport::Address;
 use futures_util::future::BoxFuture;
@@ -7,12 +9,14 @@ use tokio::sync::watch;
 
 use crate::{
     BuildError, Node, PreparedNode, StorageUrl,
+    combined::PreparedStore,
     error::Problems,
     incomplete_restore::open_for_start,
     machine::Machine,
     open::{check_reach, open_transport_with},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
+    space::{Space, Volume},
 };
 
 /// Configures and starts a [`Node`]. Created by [`Node::builder`].
@@ -21,16 +25,52 @@ pub struct Builder {
     process: ProcessSettings,
     group: GroupSettings,
     options: NodeOptions,
+    has_store: bool,
 }
 
 impl Builder {
     pub(crate) fn new() -> Builder {
         let options = NodeOptions::new("coracle", Vec::new());
-        Builder { process: ProcessSettings::default(), group: GroupSettings::default(), options }
+        Builder { process: ProcessSettings::default(), group: GroupSettings::default(), options, has_store: false }
     }
 
     process_setters!();
     group_setters!();
+
+    /// Runs the key-value store beside a [typed state machine](crate::typed), so that [`Node::typed`] and [`Node::db`]
+    /// both work, and a server can have users. Default: off.
+    ///
+    /// The store is a second Raft group with the same members. Membership calls, [`Node::backup`], [`Node::verify`] and
+    /// [`Node::diagnose`] cover both groups, but transactions and backups are **not atomic** across the two.
+    ///
+    /// An existing cluster can enable this in a rolling deploy. The store is created once all voters have the option;
+    /// until then, its operations fail as unavailable. Keep the option on from then on.
+    ///
+    /// ```
+    /// # use coracle::{Node, typed::*};
+    /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter(u64);
+    /// # impl TypedMachine for Counter {
+    /// #     type Command = u64;
+    /// #     type Reply = ();
+    /// #     type Query = ();
+    /// #     type Answer = u64;
+    /// #     fn apply(&mut self, amount: u64, _: &mut ApplyContext) { self.0 += amount }
+    /// #     fn query(&self, _: ()) -> u64 { self.0 }
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = Node::builder().address("/memory/4716").storage("memory:");
+    /// let node = builder.state_machine(Typed::new(Counter::default())).key_value_store(true).build().await?;
+    /// node.typed::<Counter>()?.propose(1).await?;
+    /// node.db().put("boat", "coracle").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn key_value_store(mut self, is_on: bool) -> Builder {
+        self.has_store = is_on;
+        self
+    }
 
     /// Looks for other nodes at `addresses`, which usually come from `coracle_discovery`. A new node joins their
     /// cluster. If there is none yet, exactly `bootstrap_expect` nodes bootstrap one.
@@ -80,7 +120,7 @@ impl Builder {
     }
 
     async fn open(self) -> Result<PreparedNode, BuildError> {
-        let Builder { process, group: settings, mut options } = self;
+        let Builder { process, group: settings, mut options, has_store } = self;
         settings.apply_lease_reads(&mut options.replica.raft);
         options.replica.format_hold = process.store_options.format_hold.or(options.replica.format_hold);
         let mut problems = Problems::default();
@@ -112,10 +152,10 @@ impl Builder {
         };
         let kv = settings.kv.resolve(settings.start.command_timeout);
         let group = options.group;
-        let limits = kv.limits.clone();
+        let kv_options = kv.clone();
         let mut start = settings.start;
         let mode = options.founding.clone();
-        let (store, machine, new_store, start) = blocking(move || {
+        let (store, machine, new_store, start, space, beside) = blocking(move || {
             let (store, new_store) = match process.store {
                 Some(store) => (store.open(&process.store_options)?, None),
                 None => {
@@ -125,8 +165,15 @@ impl Builder {
                     (store, Some(url).filter(|url| is_new && *url != StorageUrl::Memory))
                 }
             };
+            let limits = kv_options.limits.clone();
             let machine = Machine::open(settings.machine, &*store, group, limits, &mode, &mut start)?;
-            Ok((store, machine, new_store, start))
+            let volume = Arc::new(Volume::default());
+            let space = Space::new(&store, volume.clone(), group, &machine, kv_options.disk_reserve, &mut start);
+            let beside = match has_store {
+                true => PreparedStore::open(&machine, group, &start, &store, volume, &kv_options)?,
+                false => None,
+            };
+            Ok((store, machine, new_store, start, space, beside))
         })
         .await?;
         let id = identify(&store, &options.cluster_name, Some(group), process.new_id).await?;
@@ -142,6 +189,8 @@ impl Builder {
             kv,
             waits_for_replay: settings.waits_for_replay,
             new_store,
+            space,
+            beside,
         })
     }
 }

@@ -13,9 +13,14 @@ use coracle_level::{
     wire::{CommandReply, decode_reply, encode_comparison_start},
 };
 use coracle_node::WeakNode;
+use futures_util::future::try_join;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{Metric, Node, internal::probes};
+use crate::{
+    Metric, Node,
+    combined::{StoreState, merge_comparisons},
+    internal::probes,
+};
 
 /// Poll intervals during a replica comparison, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(100);
@@ -125,17 +130,34 @@ fn log(comparison: &Comparison, has_warned: &mut bool) {
     }
 }
 
+/// Returns whether the key-value store beside the node's group has yet to finish a comparison that started earlier.
+///
+/// # Errors
+/// Fails if this node cannot catch up with the store's leader.
+pub async fn is_store_comparing(node: &Node) -> Result<bool> {
+    let Some(store) = node.store_to_compare().await? else { return Ok(false) };
+    store.read_barrier().await.map_err(|error| Error::Unavailable(error.to_string()))?;
+    Ok(store.comparison_feed()?.is_running())
+}
+
 impl Node {
     /// Compares the replicas by having each one hash its state at the same revision, and returns the verdict. Writes
     /// continue in the meantime.
     ///
     /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says
-    /// otherwise. A typed state is never rebuilt; see [`Verdict::Diverged`] and [`Comparison::differs_in_order`].
+    /// otherwise. A typed state is never rebuilt; see [`Verdict::Diverged`] and [`Comparison::differs_in_order`]. With
+    /// a [key-value store](crate::Builder::key_value_store) beside it, both are compared, and the worse verdict counts.
     ///
     /// # Errors
     /// See [`Node::start_comparison`]. Also returns [`Error::Unavailable`] if the cluster loses its leader.
     pub async fn verify(&self) -> Result<Comparison> {
-        let revision = self.start_comparison(false).await?;
+        let Some(store) = self.store_to_compare().await? else { return self.verify_group().await };
+        let (main, store) = try_join(self.verify_group(), store.verify_group()).await?;
+        Ok(merge_comparisons(main, store))
+    }
+
+    async fn verify_group(&self) -> Result<Comparison> {
+        let revision = self.start_group_comparison(false).await?;
         let feed = self.comparison_feed()?;
         let mut changes = feed.subscribe();
         loop {
@@ -148,7 +170,8 @@ impl Node {
     }
 
     /// Starts a replica comparison without waiting for it. It is complete once [`Node::last_comparison`] reaches the
-    /// returned revision.
+    /// returned revision, although a [key-value store](crate::Builder::key_value_store) beside this group may take
+    /// longer.
     ///
     /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
@@ -157,6 +180,25 @@ impl Node {
     /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (15 for a typed one),
     /// [`Error::Unavailable`] if the request was not committed in time, and [`Error::Closed`] if the node has stopped.
     pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
+        if let Some(store) = self.store_to_compare().await? {
+            store.start_group_comparison(trusts_majority).await?;
+        }
+        self.start_group_comparison(trusts_majority).await
+    }
+
+    /// Returns the key-value store beside this group, if the cluster has one.
+    async fn store_to_compare(&self) -> Result<Option<&Node>> {
+        if self.parts.combined.is_none() || self.running_store().is_some() {
+            return Ok(self.running_store());
+        }
+        match StoreState::confirmed(self).await.map_err(|error| Error::Unavailable(error.to_string()))? {
+            StoreState::Running(store) => Ok(Some(store)),
+            StoreState::NotCreated => Ok(None),
+            StoreState::Joining => Err(Error::Unavailable("this node has not joined the key-value store".to_owned())),
+        }
+    }
+
+    async fn start_group_comparison(&self, trusts_majority: bool) -> Result<Revision> {
         let format = self.comparison_feed()?.format();
         self.require_leader().await?;
         let started = Instant::now();
@@ -178,11 +220,19 @@ impl Node {
 
     /// Returns the latest replica comparison that this node has applied, whether periodic or requested.
     pub fn last_comparison(&self) -> Option<Comparison> {
+        let main = self.own_comparison();
+        match (main, self.running_store().and_then(Node::own_comparison)) {
+            (Some(main), Some(store)) => Some(merge_comparisons(main, store)),
+            (main, _) => main,
+        }
+    }
+
+    fn own_comparison(&self) -> Option<Comparison> {
         self.parts.comparisons.as_ref()?.latest()
     }
 
     pub(crate) fn comparison_metrics(&self) -> [Metric; 2] {
-        let (revision, suspects) = self.last_comparison().map_or((0, 0), |last| (last.revision.0, last.suspects.len()));
+        let (revision, suspects) = self.own_comparison().map_or((0, 0), |last| (last.revision.0, last.suspects.len()));
         [
             Metric::gauge("coracle_compared_index", "Log index of the last replica comparison.", revision as f64),
             Metric::gauge(

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use coracle_core::NodeId;
 use coracle_node::{Diagnosis, Problem, ProblemKind};
+use futures_util::future::{OptionFuture, join};
 
 use crate::Node;
 
@@ -30,13 +31,14 @@ impl Node {
     /// # }
     /// ```
     pub async fn diagnose(&self) -> Diagnosis {
-        self.complete(coracle_node::Node::diagnose(self).await)
+        let store = OptionFuture::from(self.running_store().map(|store| store.main().diagnose()));
+        self.complete(join(self.main().diagnose(), store).await.0)
     }
 
     /// Returns the node's current problems at once, using the checks of the latest [`Node::diagnose`] call. Without
     /// a call in the last 30 s, it misses failing reads and most faults of other members.
     pub fn last_diagnosis(&self) -> Diagnosis {
-        self.complete(coracle_node::Node::last_diagnosis(self))
+        self.complete(self.main().last_diagnosis())
     }
 
     fn complete(&self, mut diagnosis: Diagnosis) -> Diagnosis {
@@ -51,6 +53,9 @@ impl Node {
             problem.member = (suspect != self.id()).then_some(suspect);
             problem
         }));
+        if let Some(combined) = &self.parts.combined {
+            combined.complete_diagnosis(self, &mut diagnosis);
+        }
         diagnosis
     }
 

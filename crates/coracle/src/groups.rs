@@ -326,7 +326,8 @@ impl GroupBuilder {
         .await?;
         drop(turn);
         let transport = process.binds.as_deref().map(|(_, transport)| transport.clone()).unwrap_or_default();
-        let node = Node::new(process.groups.start_with(options, start, machine).await?, changes, kv, space, transport);
+        let node = process.groups.start_with(options, start, machine).await?;
+        let node = Node::new(node, changes, kv, space, transport, None);
         let node = Box::pin(node.finish_start(settings.waits_for_replay)).await?;
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);

@@ -42,6 +42,7 @@
 //! | Check a node's state, or follow its events | [`status`](coracle_node::Node::status), [`observe`](coracle_node::Node::observe) and [`Node::metrics`] |
 //! | Add and remove members | [`Builder::join`], [`join`](coracle_node::Node::join) and [`leave`](coracle_node::Node::leave) |
 //! | Replicate your own state machine | The [`typed`] module, or the raw [`StateMachine`](coracle_storage::StateMachine) trait |
+//! | Use keys, locks and users beside it, and act only on the leader | [`Builder::key_value_store`] and [`while_leader`](coracle_node::Node::while_leader) |
 //! | Test your application under crashes and partitions | The `testing` module |
 //! | Run many Raft groups in one process | [`Groups`] |
 //! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::custom_transport`] |
@@ -67,7 +68,7 @@
 //! | `redis` | no | `redis:` storage on a Redis server |
 //! | `grpc` | no | Peer connections over gRPC |
 //! | `tls` | no | TLS for peer and client connections |
-//! | `client` | no | The `client` module, a gRPC client for a remote cluster |
+//! | `client` | no | The `client` module, a gRPC client for a remote cluster, and `typed::RemoteHandle` |
 //! | `metrics` | no | `Node::record_metrics`, which exports to the `metrics` crate |
 //! | `conformance` | no | `testing::check_store` and similar checks for your own adapters |
 //!
@@ -75,6 +76,7 @@
 //! refuses to open a directory that still holds sled data, and leaves it untouched.
 
 mod builder;
+mod combined;
 mod compare;
 mod compat;
 mod diagnosis;
@@ -147,7 +149,7 @@ pub use coracle_node::{
     RemovalError, StartError, StopReason, TransferError, UpgradeStatus,
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
-pub use coracle_node::{DeleteError, GroupState};
+pub use coracle_node::{DeleteError, FencingToken, GroupState};
 pub use coracle_node::{Diagnosis, Problem, ProblemKind, Severity};
 pub use coracle_node::{External, ExternalError, ExternalState, StateFailure};
 pub use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements};
@@ -159,14 +161,22 @@ pub use coracle_transport as transport;
 #[cfg(feature = "memory")]
 pub use coracle_transport_memory::MemoryNetwork;
 #[cfg(feature = "tcp")]
-pub use coracle_transport_tcp::StreamTransport;
+pub use coracle_transport_tcp::{StreamTransport, TcpOptions};
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.
 #[doc(hidden)]
 pub mod internal {
     pub mod probes;
 
-    pub use crate::{diagnosis::certificate_problem, recovery::internal::*};
+    pub use coracle_node::internal::OtherGroups;
+
+    pub use crate::{
+        combined::StoreState,
+        compare::is_store_comparing,
+        diagnosis::certificate_problem,
+        recovery::internal::*,
+        typed::gateway::{Author, CheckedCommand, CheckedQuery, Gateway},
+    };
 }
 
 #[cfg(all(doctest, feature = "memory"))]

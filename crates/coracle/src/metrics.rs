@@ -6,7 +6,9 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements, NodeRole, NodeStatus, PeerStatistics};
+use coracle_node::{
+    LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements, NodeRole, NodeStatus, PeerStatistics, internal::OtherGroups,
+};
 
 use crate::Node;
 
@@ -51,15 +53,56 @@ impl Metric {
     }
 }
 
+impl Metrics {
+    fn label_group(&mut self, node: &Node) {
+        let group = node.main().status().group.to_string();
+        let add = |labels: &mut Labels| labels.push(("group", group.clone()));
+        for metric in &mut self.0 {
+            match &mut metric.samples {
+                Samples::Counter(samples) | Samples::Gauge(samples) => samples.iter_mut().for_each(|it| add(&mut it.0)),
+                Samples::Histogram(samples) => samples.iter_mut().for_each(|it| add(&mut it.0)),
+            }
+        }
+    }
+
+    /// Adds another group's samples, keeping one metric for each name.
+    fn merge(&mut self, others: Metrics) {
+        for Metric { name, help, samples } in others.0 {
+            match (self.0.iter_mut().find(|metric| metric.name == name).map(|metric| &mut metric.samples), samples) {
+                (Some(Samples::Counter(own)), Samples::Counter(samples))
+                | (Some(Samples::Gauge(own)), Samples::Gauge(samples)) => own.extend(samples),
+                (Some(Samples::Histogram(own)), Samples::Histogram(samples)) => own.extend(samples),
+                (_, samples) => self.0.push(Metric { name, help, samples }),
+            }
+        }
+    }
+}
+
 impl Node {
     /// Returns the node's metrics. Latency measurement starts with the first call.
+    ///
+    /// All samples have a `group` label if the node is one of several [`Groups`](crate::Groups), or has a [key-value
+    /// store](crate::Builder::key_value_store) beside a typed state machine.
     pub fn metrics(&self) -> Metrics {
-        let status = self.status();
+        let mut metrics = self.group_metrics();
+        if self.parts.combined.is_some() || OtherGroups::of(self).is_some() {
+            metrics.label_group(self);
+        }
+        if let Some(store) = self.running_store() {
+            let mut others = store.group_metrics();
+            others.label_group(store);
+            metrics.merge(others);
+        }
+        metrics
+    }
+
+    fn group_metrics(&self) -> Metrics {
+        let status = self.main().status();
         let measured = self.measurements();
         let peers = self.peers();
         let mut metrics = vec![info(&status), members(&status), certificate(self.certificate_expiry())];
         metrics.extend(state(&status));
-        metrics.extend(self.space_metrics());
+        metrics.extend(self.space_metrics().filter(|_| self.parts.combined.is_none()));
         let watches = self.parts.local.as_ref().and_then(|kv| Some(kv.changes.as_ref()?.watch_count() as f64));
         metrics.extend(watches.map(|count| Metric::gauge("coracle_watches", "Open watches on this node.", count)));
         metrics.extend(self.comparison_metrics());

@@ -10,7 +10,7 @@ pub(crate) struct NoKv;
 
 fn unsupported() -> Error {
     Error::Unsupported(
-        "the node has a custom state machine, but keys, users and quotas need the key-value store; use Node::typed or Node::propose in the application, and restrict access with client certificates"
+        "the node has a custom state machine, but keys, users and quotas need the key-value store; enable it with Builder::key_value_store, or use Node::typed or Node::propose in the application and restrict access with client certificates"
             .to_owned(),
     )
 }

@@ -17,7 +17,9 @@ use coracle_node::Configuration;
 use coracle_typed::internal::Link;
 
 use crate::{
-    Builder, LocalKv, TransportOptions, compare,
+    Builder, LocalKv, TransportOptions,
+    combined::{CombinedKv, CombinedStore},
+    compare,
     machine::MachineChanges,
     no_kv::NoKv,
     space::Space,
@@ -45,7 +47,9 @@ pub(crate) struct NodeParts {
     handle: HandleOptions,
     pub(crate) comparisons: Option<ComparisonFeed>,
     /// `None` unless the node has a typed state machine.
-    typed: Option<Arc<TypedClient>>,
+    pub(crate) typed: Option<Arc<TypedClient>>,
+    /// The key-value store, if it runs beside a typed state machine.
+    pub(crate) combined: Option<Arc<CombinedStore>>,
     transport: TransportOptions,
 }
 
@@ -98,6 +102,7 @@ impl Node {
         options: KvOptions,
         space: Arc<Space>,
         transport: TransportOptions,
+        combined: Option<Arc<CombinedStore>>,
     ) -> Node {
         let KvOptions { limits, session_limits, handle, comparer, .. } = options;
         let mut local = None;
@@ -120,9 +125,10 @@ impl Node {
             MachineChanges::Typed(link) => typed = Some(TypedClient::start(node.clone(), link, session_limits)),
             MachineChanges::Custom => {}
         }
-        let kv: Arc<dyn Kv> = match &local {
-            Some(local) => local.clone(),
-            None => Arc::new(NoKv),
+        let kv: Arc<dyn Kv> = match (&local, &combined) {
+            (Some(local), _) => local.clone(),
+            (None, Some(combined)) => Arc::new(CombinedKv::new(combined.clone(), node.clone())),
+            (None, None) => Arc::new(NoKv),
         };
         let parts = NodeParts {
             node,
@@ -133,9 +139,15 @@ impl Node {
             handle,
             comparisons,
             typed,
+            combined,
             transport,
         };
         Node { parts: Arc::new(parts) }
+    }
+
+    /// Returns the node's own group, without the methods that also cover a key-value store beside it.
+    pub(crate) fn main(&self) -> &coracle_node::Node {
+        &self.parts.node
     }
 
     /// Returns when the node's TLS certificate or its CA expires, whichever is first. Reflects certificate renewals.
@@ -148,7 +160,7 @@ impl Node {
     /// node share a small pool of write sessions.
     ///
     /// With a custom state machine, every operation fails with
-    /// [`Error::Unsupported`](coracle_level::Error::Unsupported).
+    /// [`Error::Unsupported`](coracle_level::Error::Unsupported), unless [`Builder::key_value_store`] is enabled.
     pub fn db(&self) -> Level {
         Level::with_sessions(&self.parts.sessions, self.parts.handle.clone())
     }

@@ -8,7 +8,10 @@ use coracle_storage::Store;
 use coracle_transport::Transport;
 use futures_util::future::BoxFuture;
 
-use crate::{BuildError, Node, StorageUrl, TransportOptions, machine::Machine, node::KvOptions, space::Space};
+use crate::{
+    BuildError, Node, StorageUrl, TransportOptions, combined::PreparedStore, machine::Machine, node::KvOptions,
+    space::Space,
+};
 
 /// A node that has opened its store but is not listening yet. Returned by
 /// [`Builder::prepare`](crate::Builder::prepare).
@@ -28,6 +31,9 @@ pub struct PreparedNode {
     pub(crate) waits_for_replay: bool,
     /// The storage URL, if the node has no data there yet.
     pub(crate) new_store: Option<StorageUrl>,
+    pub(crate) space: Arc<Space>,
+    /// The key-value store, if it runs beside a typed state machine.
+    pub(crate) beside: Option<PreparedStore>,
 }
 
 impl PreparedNode {
@@ -53,7 +59,7 @@ impl PreparedNode {
         let PreparedNode {
             id,
             options,
-            mut start,
+            start,
             runtime,
             store,
             transport,
@@ -62,9 +68,10 @@ impl PreparedNode {
             kv,
             waits_for_replay,
             new_store,
+            space,
+            beside,
         } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
-        let space = Space::new(&store, Arc::default(), options.group, &machine, kv.disk_reserve, &mut start);
         let Machine { machine, changes, .. } = machine.on_node(id);
         let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;
         if let (true, Some(url)) = (is_alone, new_store) {
@@ -72,7 +79,12 @@ impl PreparedNode {
                 "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"
             );
         }
-        Box::pin(Node::new(node, changes, kv, space, transport_options).finish_start(waits_for_replay)).await
+        let combined = beside.as_ref().map(|store| store.combined.clone());
+        let node = Node::new(node, changes, kv.clone(), space, transport_options, combined);
+        if let Some(store) = beside {
+            Box::pin(store.start(&node, kv, waits_for_replay)).await?;
+        }
+        Box::pin(node.finish_start(waits_for_replay)).await
     }
 }
 

@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use coracle_node::{LATENCY_BOUNDS, LatencyHistogram};
+use coracle_core::GroupId;
+use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, internal::OtherGroups};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::{
@@ -16,6 +18,11 @@ use crate::{
 
 /// Minimum export interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// Maximum number of groups that a process exports. A recorder never forgets a series.
+const GROUPS_MAX: usize = 256;
+/// The groups that have been exported, out of several in a process.
+static GROUPS: Mutex<BTreeSet<GroupId>> = Mutex::new(BTreeSet::new());
 
 /// Gauges for which a missing sample means 0. For the others, such as the quota, 0 would be a wrong measurement.
 const ZERO_WHEN_ABSENT: [&str; 5] =
@@ -39,6 +46,8 @@ impl Node {
     /// A recorder cannot remove a gauge, so one that no longer applies is reset: `coracle_info`, member counts,
     /// leadership and replication lag to 0, and all others to NaN. This happens to every gauge when the node stops.
     ///
+    /// Of several [`Groups`](crate::Groups), only the first 256 that call this are exported. The others log a warning.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -52,6 +61,12 @@ impl Node {
     /// # }
     /// ```
     pub async fn record_metrics(self, interval: Duration) {
+        let group = self.status().group;
+        if OtherGroups::of(&self).is_some() && !admit(&mut GROUPS.lock(), group) {
+            tracing::warn!(%group, "not exporting metrics: {GROUPS_MAX} groups are exported already");
+            self.stopped().await;
+            return;
+        }
         let mut recorded = Recorded::default();
         describe(&self.metrics());
         loop {
@@ -61,6 +76,10 @@ impl Node {
             }
         }
     }
+}
+
+fn admit(groups: &mut BTreeSet<GroupId>, group: GroupId) -> bool {
+    groups.contains(&group) || groups.len() < GROUPS_MAX && groups.insert(group)
 }
 
 fn describe(metrics: &Metrics) {
@@ -116,7 +135,6 @@ mod tests {
         Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString,
         Unit,
     };
-    use parking_lot::Mutex;
 
     use super::*;
 
@@ -196,6 +214,13 @@ mod tests {
             }
         });
         assert_eq!(calls.0.lock()[2..], ["coracle_peer_lag_entries[] 0 x1", "coracle_quota_bytes[] NaN x1"]);
+    }
+
+    #[test]
+    fn only_the_first_groups_are_exported_and_may_restart() {
+        let mut groups = BTreeSet::new();
+        assert_eq!((0..1000).filter(|group| admit(&mut groups, GroupId(*group))).count(), GROUPS_MAX);
+        assert!(admit(&mut groups, GroupId(0)));
     }
 
     #[test]

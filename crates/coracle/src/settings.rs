@@ -256,7 +256,7 @@ macro_rules! group_setters {
 
         /// Replicates your own state machine instead of the key-value store. Access it with
         /// [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`]
-        /// is not available.
+        /// is not available, unless you enable [`Builder::key_value_store`](crate::Builder::key_value_store).
         pub fn state_machine(mut self, machine: impl coracle_storage::StateMachine + 'static) -> Self {
             self.group.machine = Some($crate::machine::Machine::new(machine));
             self

@@ -202,13 +202,13 @@ impl Node {
     /// Returns this node's data size and the quota. Returns `None` before cluster format 9, or with a custom state
     /// machine.
     pub fn data_size(&self) -> Option<DataSize> {
-        self.parts.space.data_size()
+        self.key_value_node().parts.space.data_size()
     }
 
     /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value
     /// store in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
-        self.parts.space.usage()
+        self.key_value_node().parts.space.usage()
     }
 
     /// Estimates the space that would be left after this node had replaced damaged data with a peer's snapshot. The
@@ -229,7 +229,7 @@ impl Node {
 
     /// Returns how much disk space this node lacks for the snapshot that it needs, if that keeps it from catching up.
     pub fn snapshot_shortage(&self) -> Option<u64> {
-        Some(self.parts.comparisons.as_ref()?.shortage()?.missing_bytes)
+        Some(self.key_value_node().parts.comparisons.as_ref()?.shortage()?.missing_bytes)
     }
 
     /// Sets or removes the cluster-wide quota on the total size of all keys and values. Works on any node.
@@ -242,13 +242,14 @@ impl Node {
     /// write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
         let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
-        let kv = self.parts.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
+        let store = self.key_value_node();
+        let kv = store.parts.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
         // A linearizable read waits until this node has applied a format switch that is already committed.
         kv.get_many(ReadAt::Linearizable, Vec::new()).await?;
         while self.data_size().is_none() {
             kv.wait_for_switch(unsupported("cluster format 9, which starts once all members support it")).await?;
         }
-        decode_administered(&kv.written(self.propose(encode_quota(bytes)).await)?)
+        decode_administered(&kv.written(store.propose(encode_quota(bytes)).await)?)
     }
 
     /// Compacts the log and returns this node's unused space to the file system. The node keeps serving requests, and
@@ -265,10 +266,12 @@ impl Node {
         let space = self.parts.space.clone();
         let before_bytes = blocking(move || Ok(space.directory_bytes())).await?;
         // The log may be impossible to compact, for example without space for a snapshot. The data can shrink anyway.
-        if let Err(RequestError::Rejected(RejectReason::Stopped)) = self.shrink_log().await {
-            return Err(Error::Closed);
+        for group in [self].into_iter().chain(self.running_store()) {
+            if let Err(RequestError::Rejected(RejectReason::Stopped)) = group.shrink_log().await {
+                return Err(Error::Closed);
+            }
         }
-        let space = self.parts.space.clone();
+        let space = self.key_value_node().parts.space.clone();
         let after_bytes = blocking(move || {
             let _running = running;
             space.defragment()

@@ -29,9 +29,10 @@ pub enum ClusterFormat {
     /// reads. It also gains a margin above the quota, history that expires without writes, given-up states, the third
     /// collection layout, and smaller expiry steps for long keys.
     V0_1_3 = 15,
-    /// Adds initial states to typed state machines. The key-value store gains oversized rows on `sled:` storage, edits
-    /// of packed collections, permission checks for renamed collections, and a limit on the ranking members in a reply.
-    V0_1_4 = 16,
+    /// Adds initial states, session owners and the key-value store's record to typed state machines. The key-value
+    /// store gains oversized rows on `sled:` storage, edits of packed collections, permission checks for renamed
+    /// collections, and a limit on the ranking members in a reply.
+    V0_1_4 = 17,
 }
 
 impl ClusterFormat {
@@ -46,7 +47,7 @@ impl ClusterFormat {
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
-            16 => Some(ClusterFormat::V0_1_4),
+            17 => Some(ClusterFormat::V0_1_4),
             _ => None,
         }
     }

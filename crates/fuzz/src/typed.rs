@@ -6,12 +6,13 @@ use bytes::Bytes;
 use coracle::typed::{ApplyContext, Typed, TypedMachine};
 use coracle_core::{Entry, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, Membership, NodeId, Term};
 use coracle_level::{
+    auth::UserId,
     store::{IdempotencyKey, SessionId, SessionLimits},
     wire::encode_comparison_start,
 };
 use coracle_storage::{StateMachine, StorageError};
 use coracle_typed::{
-    internal::{Dump, Encoding, Fixture},
+    internal::{Dump, Encoding, Fixture, reencode},
     wire::{Command, Query, Response},
 };
 use serde::{Deserialize, Serialize};
@@ -87,6 +88,9 @@ pub(crate) fn typed(data: &[u8]) {
 
 /// Checks that every decoded value round-trips.
 fn value(data: &[u8]) {
+    if let Ok((value, encoded)) = reencode::<Value>(data) {
+        assert_eq!(Encoding::Lossless.decode(&encoded), Ok(value), "a remote request keeps its meaning");
+    }
     for encoding in [Encoding::Legacy, Encoding::Lossless] {
         if let Ok(value) = encoding.decode::<Value>(data) {
             // An alternative form can be shallower than the canonical one.
@@ -121,14 +125,16 @@ fn command(sequence: Option<u64>, encoding: Encoding) -> Bytes {
     Command::Apply { once, version: 1, encoding, payload: &encoded(encoding) }.encode()
 }
 
-fn first_entries() -> [Entry; 5] {
+fn first_entries() -> [Entry; 7] {
     let members = Membership::of_voters([NodeId(1)]).with_format(FORMAT_MAX);
     let commands = [Command::Open(SessionLimits::default()).encode(), command(Some(1), Encoding::Lossless)];
     let [open, first] = commands.map(Entry::command);
     let members = Entry { kind: EntryKind::Membership, data: members.encode() };
     // With a newer member, commands are searched for ignored fields.
     let newer = Entry::command(Command::Announce(NodeId(1), 3).encode());
-    [members, open, first, newer, Entry::command(encode_comparison_start(false))]
+    let offer = Entry::command(Command::OfferStore(NodeId(1)).encode());
+    let owned = Entry::command(Command::Open(SessionLimits::default()).encode_for(Some(UserId(7))));
+    [members, open, first, newer, offer, owned, Entry::command(encode_comparison_start(false))]
 }
 
 fn started() -> Typed<Register> {
@@ -146,6 +152,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let initial = b"\x81\xa5value\xa4Unit";
     let commands =
         commands.chain([Command::Initialize(Index(3), initial).encode(), Command::Declare(initial).encode()]);
+    let touch = Command::Touch(IdempotencyKey { session: SessionId(6), sequence: 1, floor: 0 });
+    let store = Membership::of_voters([NodeId(1)]).encode();
+    let commands = commands.chain([touch.encode_for(Some(UserId(7))), Command::CreateStore(&store).encode()]);
     let value = encoded(Encoding::Lossless);
     let queries = [Query::Ask(&value), Query::Reply(SessionId(2), 1), Query::Ineffective(Index(1), Index(9))];
     let mut seeds = vec![(0, value.clone()), (0, encoded(Encoding::Legacy))];

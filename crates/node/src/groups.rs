@@ -114,7 +114,7 @@ impl Groups {
         machine: Box<dyn StateMachine>,
     ) -> Result<Node, StartError> {
         let span = tracing::info_span!("node", id = %self.id(), group = %options.group);
-        let starting = start_group(self.process.clone(), options, start, machine, Owner::Groups);
+        let starting = start_group(self.process.clone(), options, start, machine, Owner::Groups, None);
         match self.process.runtime() {
             Some(runtime) => run_on(&runtime, starting.instrument(span)).await,
             None => starting.instrument(span).await,

@@ -60,6 +60,7 @@ mod balancer;
 mod bootstrap;
 mod clock;
 mod cluster;
+mod companion;
 mod compat;
 mod deletion;
 mod error;
@@ -93,7 +94,8 @@ pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
 pub use handle::{
     AppliedError, CommittedCommand, MemberRequestError, Node, Pipeline, StoredSnapshots, Subscription,
-    SubscriptionError, TransferError, WeakNode, leave::RemovalError, ping::Ping, upgrade::UpgradeStatus,
+    SubscriptionError, TransferError, WeakNode, leading::FencingToken, leave::RemovalError, ping::Ping,
+    upgrade::UpgradeStatus,
 };
 pub use host::Reservation;
 pub use io::disk_reserve::DiskReserve;
@@ -116,5 +118,9 @@ pub use runtime::NodeRuntime;
 pub mod internal {
     pub mod probes;
 
-    pub use crate::bootstrap::side_log::contradicted_by;
+    pub use crate::{
+        bootstrap::{FirstEntry, side_log::contradicted_by},
+        companion::start_companion,
+        handle::other_groups::OtherGroups,
+    };
 }

@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 use crate::{
     bootstrap::tombstone,
     clock::{Clock, PausedClock},
-    cluster::{disk_watch::DiskWatch, file_watch, neighbors::Neighbors},
+    cluster::{disk_watch::DiskWatch, file_watch, neighbors::Neighbors, store_watch},
     error::{Configuration, StartError},
     host::GroupHost,
     io::{
@@ -127,6 +127,9 @@ impl Process {
                 host.report_lost_storage();
             });
         }
+        let store = self.store.clone();
+        let host = self.host.clone();
+        self.spawn(async move { host.report_stopped_store(&store_watch::wait_until_stopped(store).await) });
         if let Some(neighbors) = self.host.neighbors.clone() {
             let transport = self.transport.clone();
             let store = self.store.clone();

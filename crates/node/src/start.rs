@@ -12,7 +12,7 @@ use tracing::Instrument;
 
 use crate::{
     bootstrap::{
-        StartKind, bootstrap, rejoin,
+        FirstEntry, StartKind, bootstrap, rejoin,
         tombstone::{self, Deletion},
     },
     cluster::{
@@ -21,6 +21,7 @@ use crate::{
         moves::texts,
         shared_state::{Activity, SharedNodeState},
     },
+    companion,
     error::{Configuration, StartError, StopReason},
     event_loop::{EventLoop, Finished},
     handle::{Node, Shared},
@@ -47,6 +48,8 @@ pub(crate) enum Owner {
     Node,
     /// A [`Groups`](crate::Groups) handle: other groups may keep running.
     Groups,
+    /// The group whose [companion] this group is: each stops the other.
+    MainGroup(GroupId),
 }
 
 impl Node {
@@ -122,7 +125,7 @@ async fn start_single(
         })?,
     };
     let span = tracing::info_span!("node", id = %process.identity.node);
-    let started = start_group(process.clone(), options, start, machine, Owner::Node).instrument(span).await;
+    let started = start_group(process.clone(), options, start, machine, Owner::Node, None).instrument(span).await;
     if started.is_err() {
         process.close(true).await;
     }
@@ -135,6 +138,7 @@ pub(crate) async fn start_group(
     start: StartOptions,
     machine: Box<dyn StateMachine>,
     owner: Owner,
+    first_entry: Option<FirstEntry>,
 ) -> Result<Node, StartError> {
     check(&options, &start)?;
     start.check_replacement(&options.founding, &process.addresses)?;
@@ -167,7 +171,7 @@ pub(crate) async fn start_group(
             Some(deletion) => {
                 rejoin(&options, limit, deletion, &resources, &state, &process).await.map(|()| StartKind::New)
             }
-            None => bootstrap(&options, &start, &resources, &state, &process).await,
+            None => bootstrap(&options, &start, first_entry, &resources, &state, &process).await,
         };
         let kind = kind.inspect_err(log_refusal)?;
         Ok::<_, StartError>((kind, recover_replica(process.identity.node, &options, &resources, machine).await?))
@@ -321,9 +325,12 @@ impl Starting {
             checks: Mutex::default(),
             may_hibernate: start.hibernate_after.is_some(),
             runtime: Handle::current(),
+            process: Arc::downgrade(&process),
+            is_one_of_several: owner == Owner::Groups,
         };
         let node = Node { shared: Arc::new(shared) };
-        node.background().spawn_tasks(&node.shared.options, kind);
+        let asks_to_join = kind != StartKind::Successor && !matches!(owner, Owner::MainGroup(_));
+        node.background().spawn_tasks(&node.shared.options, asks_to_join);
         node.answer_forwarded();
         registration.set_running(node.downgrade());
         let end = End { inbox, state, process, owner, registration, observers: start.observers, stop };
@@ -350,8 +357,9 @@ struct End {
 async fn supervise(running: JoinHandle<Finished>, end: End) {
     let ended = running.await;
     let End { inbox, state, process, owner, mut registration, observers, stop } = end;
-    let Finished { reason, is_clean } =
+    let Finished { reason, mut is_clean } =
         ended.unwrap_or_else(|error| Finished { reason: StopReason::Internal(error.to_string()), is_clean: false });
+    let reason = state.companion_failure.get().filter(|_| reason == StopReason::Shutdown).cloned().unwrap_or(reason);
     match &reason {
         StopReason::Shutdown => tracing::info!("node shut down"),
         reason => tracing::error!(%reason, "node failed"),
@@ -361,7 +369,11 @@ async fn supervise(running: JoinHandle<Finished>, end: End) {
     state.activity.send_replace(Activity::Ended);
     registration.is_unfinished = !is_clean;
     match owner {
-        Owner::Node => Box::pin(process.close(is_clean)).await,
+        Owner::Node => {
+            is_clean &= Box::pin(companion::stop(&process, state.group(), inbox.has_crashed())).await;
+            Box::pin(process.close(is_clean)).await;
+        }
+        Owner::MainGroup(main) => companion::stop_main_group(&process, main, reason.clone()),
         Owner::Groups => remove_peers(&process, &state),
     }
     drop(registration);

@@ -82,4 +82,10 @@ pub enum Error {
         /// The reason its task ended.
         reason: String,
     },
+    /// The node does not run the state machine that was passed to [`typed`](crate::Builder::typed).
+    #[error(transparent)]
+    Typed(coracle::typed::TypedError),
+    /// Remote clients identify a state machine by its name, but the node's has none.
+    #[error("typed() requires a named state machine; call state_machine_name() on the node's builder")]
+    UnnamedMachine,
 }

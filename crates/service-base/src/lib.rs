@@ -29,6 +29,7 @@ mod listener;
 mod redis;
 mod server;
 mod text;
+mod typed;
 
 #[cfg(feature = "redis")]
 pub use coracle_redis::Mode as RedisMode;
@@ -36,6 +37,7 @@ pub use coracle_redis::Mode as RedisMode;
 pub use self::{
     error::{Error, Port},
     server::{Builder, Listeners, Server},
+    typed::TypedAccess,
 };
 
 /// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.

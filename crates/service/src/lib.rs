@@ -35,7 +35,7 @@
 #[doc(hidden)]
 pub use coracle_service_base::internal;
 #[doc(inline)]
-pub use coracle_service_base::{Builder, Error, Listeners, Port, RedisMode, Server};
+pub use coracle_service_base::{Builder, Error, Listeners, Port, RedisMode, Server, TypedAccess};
 
 #[cfg(all(doctest, feature = "tls"))]
 #[doc = include_str!("../../../docs/guides/embedding.md")]

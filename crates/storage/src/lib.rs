@@ -47,6 +47,7 @@
 mod capabilities;
 mod checksum;
 mod compat;
+mod consistency;
 mod disk_policy;
 mod error;
 mod external;
@@ -83,6 +84,7 @@ pub use capabilities::Capabilities;
 pub use checksum::crc32;
 #[doc(hidden)]
 pub use compat::simulation;
+pub use consistency::Consistency;
 #[doc(hidden)]
 pub use error::panic_message;
 pub use error::{Result, StorageError};

@@ -3,6 +3,7 @@
 mod codec;
 mod compare;
 mod context;
+mod error;
 mod fixture;
 mod history;
 mod in_memory;
@@ -14,12 +15,14 @@ mod options;
 mod related;
 mod snapshot;
 mod state_storage;
+mod store_record;
 #[cfg(test)]
 mod tests;
 #[doc(hidden)]
 pub mod wire;
 
 pub use context::ApplyContext;
+pub use error::TypedError;
 pub use in_memory::Typed;
 pub use machine::{CustomSnapshot, Protocol, SnapshotError, TypedMachine};
 
@@ -28,10 +31,11 @@ pub use machine::{CustomSnapshot, Protocol, SnapshotError, TypedMachine};
 pub mod internal {
     pub mod probes;
 
-    pub use coracle_core::Index;
+    pub use coracle_core::{Index, NodeId};
+    pub use coracle_storage::Consistency;
 
     pub use crate::{
-        codec::{CHECKED_FORMAT, Encoding},
+        codec::{CHECKED_FORMAT, Encoding, reencode},
         compare::{Difference, Dump, StateCopy},
         fixture::Fixture,
         history::{Cause, RawChange, Record},
@@ -40,5 +44,6 @@ pub mod internal {
         link::{Link, Status, Versions},
         options::Options,
         snapshot::{read_head, write_head},
+        store_record::StoreRecord,
     };
 }

@@ -22,6 +22,7 @@ use crate::{
     history::{History, RawChange},
     initial::Initial,
     options::Options,
+    store_record::StoreRecord,
     wire::Command,
 };
 
@@ -66,6 +67,8 @@ pub struct Status {
     pub held: Option<(Index, Index)>,
     /// The initial state's status.
     pub initial: Initial,
+    /// The key-value store's record.
+    pub store: StoreRecord,
 }
 
 type Observer = Box<dyn Fn(Index, IdempotencyKey) + Send + Sync>;

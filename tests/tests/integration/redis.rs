@@ -171,3 +171,14 @@ fn missing_permission_for_redis_settings_is_shown_as_unknown() {
     }
     cluster.nodes[0].wait_for_log("cannot read the Redis server's maxmemory-policy");
 }
+
+#[test]
+fn idle_nodes_exit_when_their_store_stops() {
+    require!(has_redis());
+    let (mut cluster, servers) = start(1);
+    cluster.cli(&["put", "boat", "coracle"]).expect(0);
+    servers[0].command(&["CONFIG", "SET", "appendonly", "no"]).unwrap();
+    for node in &mut cluster.nodes {
+        assert_eq!(node.wait().code(), Some(74), "{}", node.log_tail());
+    }
+}

@@ -33,7 +33,9 @@ const RUSTDOC_FLAGS: &str =
 const INDEX: &str = "libraries.json";
 
 /// Released crates, each followed by the crates that its items have moved to.
-const MOVED: [&[&str]; 3] = [
+const MOVED: [&[&str]; 5] = [
+    &["coracle", "coracle-typed"],
+    &["coracle-replica", "coracle-storage"],
     &["coracle-service", "coracle-service-base"],
     &["coracle-level", "coracle-kv", "coracle-tables"],
     &["coracle-client", "coracle-proto"],

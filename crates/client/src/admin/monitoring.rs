@@ -51,6 +51,16 @@ impl Client {
         self.read_once(node.list_problems(pb::ListProblemsRequest {})).await
     }
 
+    /// Counts the Raft groups that run in the same process as the node at `endpoint`, but that this client cannot see.
+    /// Does not retry.
+    ///
+    /// # Errors
+    /// As for [`measure`](Client::measure).
+    pub async fn other_groups(&self, endpoint: &str) -> Result<u64> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.scope();
+        Ok(self.read_once(node.get_scope(pb::GetScopeRequest {})).await?.other_groups)
+    }
+
     /// Asks the node at `endpoint` whether the upgrade to its version is final, without retrying.
     ///
     /// # Errors

@@ -29,6 +29,8 @@ use self::{
     watch_connections::{WatchConnections, WatchStream},
     watch_many::{SharedWatch, SharedWatches},
 };
+#[cfg(feature = "typed")]
+use crate::pb::typed_machine_client::TypedMachineClient;
 use crate::{
     ClientOptions, ConnectError,
     pb::{
@@ -36,8 +38,8 @@ use crate::{
         cluster_client::ClusterClient, diagnostics_client::DiagnosticsClient, inspection_client::InspectionClient,
         key_value_store_client::KeyValueStoreClient, maintenance_client::MaintenanceClient,
         metadata_client::MetadataClient, monitoring_client::MonitoringClient, problems_client::ProblemsClient,
-        space_client::SpaceClient, stale_backup_client::StaleBackupClient, upgrades_client::UpgradesClient,
-        users_client::UsersClient, verification_client::VerificationClient,
+        scope_client::ScopeClient, space_client::SpaceClient, stale_backup_client::StaleBackupClient,
+        upgrades_client::UpgradesClient, users_client::UsersClient, verification_client::VerificationClient,
     },
     wire,
 };
@@ -121,11 +123,17 @@ impl Endpoint {
         metadata: MetadataClient,
         monitoring: MonitoringClient,
         problems: ProblemsClient,
+        scope: ScopeClient,
         space: SpaceClient,
         upgrades: UpgradesClient,
         stale_backup: StaleBackupClient,
         users: UsersClient,
         verification: VerificationClient,
+    }
+
+    #[cfg(feature = "typed")]
+    stubs! {
+        typed_machine: TypedMachineClient,
     }
 
     /// Makes one attempt at a key-value call.

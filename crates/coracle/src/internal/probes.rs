@@ -12,4 +12,11 @@ coracle_storage::internal::simulator::declare_probes! {
 
     /// A client's pinned revision is released after its idle timeout.
     PIN_EXPIRED: Mark;
+
+    /// A node proposes a remote command with the version that its client claims.
+    CLAIMED_VERSION_TRUSTED: Bug;
+    /// A node proposes a remote command without its idempotency key.
+    REMOTE_RETRY_REPEATED: Bug;
+    /// A member that joins after the key-value store's creation bootstraps another.
+    STORE_CREATED_AGAIN: Bug;
 }

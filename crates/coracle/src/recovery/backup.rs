@@ -21,7 +21,7 @@ use super::{
     format::{Encoder, Header, Origin},
     new_id,
 };
-use crate::Node;
+use crate::{Node, combined::is_created};
 
 /// Error from taking or writing a [`Backup`].
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +51,9 @@ impl Node {
     /// A custom state machine is backed up through a new [snapshot](coracle_node::Node::snapshot), which needs space in
     /// the node's store and compacts its log. Restore the backup with [`Recovery::restore`](crate::Recovery::restore).
     ///
+    /// The backup also holds the [key-value store](crate::Builder::key_value_store) beside a typed state machine, as of
+    /// a slightly later moment.
+    ///
     /// # Errors
     /// Fails if the node cannot catch up with a leader, or cannot take a snapshot.
     pub async fn backup(&self) -> Result<Backup, BackupError> {
@@ -62,7 +65,24 @@ impl Node {
         }
         self.snapshot().await?;
         let snapshots = self.stored_snapshots();
-        blocking(move || Backup::of_snapshot(machine, snapshots)).await
+        let (meta, snapshots) =
+            blocking(move || Ok((snapshots.latest()?.ok_or(BackupError::Superseded)?, snapshots))).await?;
+        // This follows the snapshot, because one that records the store cannot be restored without it.
+        let store = self.store_backup().await?;
+        Ok(Backup::of_snapshot(machine, snapshots, meta, store))
+    }
+
+    /// Starts a backup of the key-value store beside this group, if the cluster has one.
+    async fn store_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, BackupError> {
+        if let Some(store) = self.running_store() {
+            store.catch_up().await?;
+            return Ok(Some(store.kv().backup().await?));
+        }
+        if !self.typed_link().is_some_and(|link| is_created(&link)) {
+            return Ok(None);
+        }
+        let why = "the cluster has a key-value store that this node does not run; use another node, or enable Builder::key_value_store";
+        Err(coracle_level::Error::Unavailable(why.to_owned()).into())
     }
 
     /// Like [`Kv::backup`], but needs no quorum and includes only the writes that this node has applied.
@@ -88,6 +108,8 @@ pub struct Backup {
     head: Bytes,
     /// `None` after the last chunk.
     source: Option<Source>,
+    /// The key-value store that follows `source`.
+    store: Option<Box<dyn SnapshotSource>>,
 }
 
 enum Source {
@@ -118,19 +140,24 @@ impl Backup {
         };
         let header = machine.name.is_some().then(|| Encoder::default().header(&Header { machine, origin: None }));
         let head = [header.unwrap_or_default(), start.into()].concat().into();
-        Ok(Backup { index: Index(revision.0), head, source: Some(Source::KeyValue(source)) })
+        Ok(Backup { index: Index(revision.0), head, source: Some(Source::KeyValue(source)), store: None })
     }
 
-    fn of_snapshot(machine: MachineId, snapshots: StoredSnapshots) -> Result<Backup, BackupError> {
-        let meta = snapshots.latest()?.ok_or(BackupError::Superseded)?;
+    fn of_snapshot(
+        machine: MachineId,
+        snapshots: StoredSnapshots,
+        meta: SnapshotMeta,
+        store: Option<Box<dyn SnapshotSource>>,
+    ) -> Backup {
         let index = meta.last_included_index;
         let term = meta.last_included_term;
         let membership = &meta.membership;
         let origin = Origin { cluster: membership.cluster, index, term, format: membership.format() };
         let mut encoder = Encoder::default();
-        let head = encoder.header(&Header { machine, origin: Some(origin) });
+        let header = Header { machine, origin: Some(origin) };
+        let head = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };
         let snapshot = FramedSnapshot { snapshots, meta, offset: 0, checksum: crc32fast::Hasher::new(), encoder };
-        Ok(Backup { index, head, source: Some(Source::Snapshot(Box::new(snapshot))) })
+        Backup { index, head, source: Some(Source::Snapshot(Box::new(snapshot))), store }
     }
 
     /// Returns the index of the last log entry that the backup includes. To follow later changes,
@@ -218,7 +245,7 @@ impl Backup {
                 let payload = snapshot.read()?;
                 let frame = snapshot.encoder.frame(&payload);
                 if payload.is_empty() {
-                    self.source = None;
+                    self.source = self.store.take().map(Source::KeyValue);
                 }
                 Ok(Some(frame))
             }

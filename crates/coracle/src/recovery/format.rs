@@ -7,6 +7,8 @@
 //! The first frame holds the [`Header`]. The state machine's snapshot follows in frames, and an empty frame ends the
 //! backup. A key-value snapshot has its own checksums, so it follows the header as it is. Without a name to record, it
 //! needs no header either, and is the same as the output of `coracle backup`.
+//!
+//! Version 2 holds a typed state machine and the key-value store beside it, whose snapshot follows the empty frame.
 
 use std::io::{self, BufReader, Cursor, Read};
 
@@ -21,6 +23,7 @@ use super::{PIECE_BYTES, RecoveryError, START_REVISION_MAX};
 
 const MAGIC: [u8; 8] = *b"CRCLBKUP";
 const VERSION: u8 = 1;
+const VERSION_WITH_STORE: u8 = 2;
 
 /// Returns whether `head` starts a backup with a header.
 #[doc(hidden)]
@@ -40,6 +43,8 @@ pub struct BackupContents {
     pub format: u32,
     /// `None` for a custom state machine, whose snapshot is opaque.
     pub key_values: Option<BackupSummary>,
+    /// The key-value store beside a typed state machine, if there is one.
+    pub store: Option<BackupSummary>,
 }
 
 /// Reads and verifies a whole backup of any state machine. For the key-value store, calls `visit` for each key.
@@ -54,10 +59,13 @@ pub fn read_backup(
     let Header { machine, origin } = header.unwrap_or_default();
     if let Some(Origin { index, format, .. }) = origin {
         while decoder.next_piece()?.is_some() {}
-        return Ok(BackupContents { machine, index, format, key_values: None });
+        let store = decoder.has_store.then(|| machine::read_backup(&mut decoder.rest, visit));
+        let store = store.transpose().map_err(snapshot_error)?;
+        return Ok(BackupContents { machine, index, format, key_values: None, store });
     }
     let summary = machine::read_backup(&mut decoder.rest, visit).map_err(snapshot_error)?;
-    Ok(BackupContents { machine, index: Index(summary.revision.0), format: summary.format, key_values: Some(summary) })
+    let index = Index(summary.revision.0);
+    Ok(BackupContents { machine, index, format: summary.format, key_values: Some(summary), store: None })
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +103,11 @@ impl Encoder {
         [&MAGIC[..], &[VERSION], &self.frame(&header.encode())].concat().into()
     }
 
+    /// Encodes the header for a backup that ends with the key-value store beside its state machine.
+    pub(super) fn header_with_store(&mut self, header: &Header) -> Bytes {
+        [&MAGIC[..], &[VERSION_WITH_STORE], &self.frame(&header.encode())].concat().into()
+    }
+
     /// Returns the next frame. `payload` has at most [`PIECE_BYTES`], and is empty at the end.
     pub(super) fn frame(&mut self, payload: &[u8]) -> Bytes {
         let mut frame = Vec::with_capacity(payload.len() + 8);
@@ -110,6 +123,8 @@ impl Encoder {
 pub(super) struct Decoder<R> {
     /// The unread bytes, including those that were read only to detect the format.
     pub(super) rest: io::Chain<Cursor<Vec<u8>>, R>,
+    /// Whether a key-value snapshot follows the frames.
+    pub(super) has_store: bool,
     checksum: crc32fast::Hasher,
 }
 
@@ -123,16 +138,20 @@ impl<R: Read> Decoder<R> {
             return Err(invalid(if head.is_empty() { "it is empty" } else { "it is not a Coracle backup" }));
         }
         let unread = Cursor::new(if has_header { Vec::new() } else { head });
-        let mut decoder = Decoder { rest: unread.chain(from), checksum: crc32fast::Hasher::new() };
+        let mut decoder = Decoder { rest: unread.chain(from), has_store: false, checksum: crc32fast::Hasher::new() };
         if !has_header {
             return Ok((decoder, None));
         }
         let [version] = decoder.take()?;
-        if version != VERSION {
-            return Err(invalid(format!("unsupported version {version}, expected {VERSION}")));
+        decoder.has_store = version == VERSION_WITH_STORE;
+        if version != VERSION && !decoder.has_store {
+            return Err(invalid(format!("unsupported version {version}, expected {VERSION} or {VERSION_WITH_STORE}")));
         }
         let unreadable = |_| invalid("its header cannot be decoded; a newer version may have written it");
         let header = Header::decode(&decoder.frame()?).map_err(unreadable)?;
+        if decoder.has_store && (header.origin.is_none() || header.machine.kind != MachineKind::Typed) {
+            return Err(invalid(format!("version {VERSION_WITH_STORE} requires a typed state machine")));
+        }
         if let Some(Origin { index, term, .. }) = header.origin
             && ![index.0, term.0].iter().all(|number| (1..=START_REVISION_MAX).contains(number))
         {
@@ -141,11 +160,14 @@ impl<R: Read> Decoder<R> {
         Ok((decoder, Some(header)))
     }
 
-    /// Returns the next snapshot chunk, or `None` once the whole backup has been verified.
+    /// Returns the next snapshot chunk, or `None` once all frames have been verified.
     pub(super) fn next_piece(&mut self) -> Result<Option<Vec<u8>>, RecoveryError> {
         let piece = self.frame()?;
         if !piece.is_empty() {
             return Ok(Some(piece));
+        }
+        if self.has_store {
+            return Ok(None);
         }
         match self.rest.by_ref().take(1).read_to_end(&mut Vec::new()).map_err(read_error)? {
             0 => Ok(None),

@@ -5,6 +5,7 @@ use std::{fmt, io::Read, panic, sync::Arc, thread};
 use coracle_core::{ClusterId, GroupId, Index, NodeId, Term};
 use coracle_node::{Configuration, Reservation};
 use coracle_storage::{MachineId, StateMachine, Store};
+use coracle_typed::internal::Link;
 
 use super::{
     RecoveryError, check_format,
@@ -12,7 +13,12 @@ use super::{
     quorum_loss::recover_group,
     restore::{Accepted, new_target, restore_group, with_new_store},
 };
-use crate::{BuildError, Groups, StorageUrl, StoreOptions, open::open_stopped, stored_machine};
+use crate::{
+    BuildError, Groups, StorageUrl, StoreOptions,
+    combined::{is_created, store_group},
+    open::open_stopped,
+    stored_machine,
+};
 
 /// Restores backups, and recovers groups that have lost their quorum. Works with any state machine and any group.
 ///
@@ -155,7 +161,8 @@ impl Recovery {
     /// [`Node::backup`](crate::Node::backup) and of `coracle backup`, from any group.
     ///
     /// The group then starts only with the kind and name of state machine that the backup was taken from. A state
-    /// machine that keeps its own files or database must start empty, and loads the backup at its first start.
+    /// machine that keeps its own files or database must start empty, and loads the backup at its first start. If the
+    /// backup also holds a [key-value store](crate::Builder::key_value_store), that becomes the next group.
     ///
     /// # Errors
     /// Fails without changing any data if the group exists or the backup is invalid. Also fails if the store cannot be
@@ -193,7 +200,8 @@ impl Recovery {
     }
 
     /// Like [`Recovery::recover`], for a group with a custom state machine. Create `machine` exactly as for starting
-    /// the node, on the same files or database if it has any.
+    /// the node, on the same files or database if it has any. A [key-value store](crate::Builder::key_value_store)
+    /// beside it is recovered too, so compare the survivors' [`log_end`](StoredGroup::log_end) in both groups.
     ///
     /// # Errors
     /// See [`Recovery::recover`]. Also fails if the data belongs to another kind of state machine.
@@ -202,7 +210,12 @@ impl Recovery {
         group: u64,
         machine: impl StateMachine + 'static,
     ) -> Result<RestoredGroup, RecoveryError> {
-        self.recover_one(group, Some(Box::new(machine)))
+        let link = Link::of(&machine);
+        let recovered = self.recover_one(group, Some(Box::new(machine)))?;
+        if link.is_some_and(|link| is_created(&link)) {
+            self.recover_one(store_group(GroupId(group)).0, None)?;
+        }
+        Ok(recovered)
     }
 
     /// Recovers all [stopped groups](Recovery::groups). `machine` returns each group's custom state machine, or `None`
@@ -272,12 +285,12 @@ fn target(store: Arc<dyn Store>, place: String) -> Result<Target, RecoveryError>
 }
 
 /// Rejects the numbers that name side logs.
-fn group_id(number: u64) -> Result<GroupId, BuildError> {
+pub(super) fn group_id(number: u64) -> Result<GroupId, BuildError> {
     let group = GroupId(number);
     if number < 1 << 63 { Ok(group) } else { Err(Configuration::GroupOutOfRange { group }.into()) }
 }
 
 /// Keeps a running process from starting the group. Fails if the group is running.
-fn reserve(target: &Target, group: GroupId) -> Result<Option<Reservation>, BuildError> {
+pub(super) fn reserve(target: &Target, group: GroupId) -> Result<Option<Reservation>, BuildError> {
     Ok(target.process.as_ref().map(|process| process.reserve(group)).transpose()?)
 }

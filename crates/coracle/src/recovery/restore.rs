@@ -9,18 +9,19 @@ use std::{
 
 use coracle_core::{ClusterFormat, ClusterId, GroupId, Incarnation, Index, NodeId, Term};
 use coracle_level::{Revision, machine::BackupSummary};
-use coracle_node::{has_tombstone, machine_record};
-use coracle_storage::{Identity, StorageError, Store, files};
+use coracle_node::{Reservation, has_tombstone, machine_record};
+use coracle_storage::{Identity, LogBatch, MachineId, MachineKind, StorageError, Store, files};
 
 use super::{
     GROUP, PIECE_BYTES, RecoveryError, RestoredGroup, check_format,
     format::{Decoder, Header},
+    groups::{group_id, reserve},
     new_cluster::{FirstSnapshot, Target, membership_entry},
     new_id,
     pending::{self, PendingRestore},
     rename::hold_during_rename,
 };
-use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix, open_store_with};
+use crate::{StorageUrl, StoreOptions, combined::store_group, incomplete_restore::with_suffix, open_store_with};
 
 /// First bytes of an external state's snapshot. The cluster ID follows, as a little-endian `u64`.
 const EXTERNAL_MARK: &[u8] = b"external";
@@ -186,12 +187,7 @@ pub(super) fn restore_group(
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
     let store = target.store.clone();
     let log = target.store.log();
-    if !log.recover(group, 0)?.is_empty() {
-        return Err(RecoveryError::NotEmpty { place: target.place_of(group) });
-    }
-    if has_tombstone(&*log, group)? {
-        return Err(RecoveryError::Deleted { place: target.place_of(group) });
-    }
+    check_unused(target, group)?;
     // In a store without an identity, an unfinished snapshot of group 1 marks an interrupted restore, so it must exist
     // before the first read can block.
     let mut marker = target.is_new.then(|| FirstSnapshot::begin(&*store, GROUP)).transpose()?;
@@ -225,6 +221,9 @@ pub(super) fn restore_group(
         (target.new_membership(summary.format)?, Index(summary.revision.0), index, Term(1), Some(summary))
     };
 
+    let beside = decoder.has_store.then(|| CopiedStore::read(target, store_group(group), &mut decoder.rest));
+    let beside = beside.transpose()?;
+
     target.record_cluster(group, &membership)?;
     let cluster = membership.cluster;
     let entry = membership_entry(index.next(), term, &membership);
@@ -232,9 +231,52 @@ pub(super) fn restore_group(
     if origin.is_some() {
         start.entries = entry.into();
     }
-    log.write(&owner.into_iter().chain([start]).collect::<Vec<_>>())?;
+    let mut batches: Vec<LogBatch> = owner.into_iter().chain([start]).collect();
+    // One write starts both logs, so an interrupted restore leaves both groups empty.
+    let _stopped = beside.map(|store| store.commit(target, &mut batches)).transpose()?;
+    log.write(&batches)?;
     let node = target.identity.node;
     Ok((RestoredGroup { group: group.0, cluster, node, machine, data_index, index, entries_lost: 0 }, summary))
+}
+
+fn check_unused(target: &Target, group: GroupId) -> Result<(), RecoveryError> {
+    let log = target.store.log();
+    if !log.recover(group, 0)?.is_empty() {
+        return Err(RecoveryError::NotEmpty { place: target.place_of(group) });
+    }
+    if has_tombstone(&*log, group)? {
+        return Err(RecoveryError::Deleted { place: target.place_of(group) });
+    }
+    Ok(())
+}
+
+/// The key-value store that follows a typed state machine in a backup. Dropping it deletes the copy.
+struct CopiedStore {
+    group: GroupId,
+    snapshot: FirstSnapshot,
+    index: Index,
+    format: u32,
+    reservation: Option<Reservation>,
+}
+
+impl CopiedStore {
+    fn read(target: &Target, group: GroupId, backup: &mut dyn Read) -> Result<CopiedStore, RecoveryError> {
+        let reservation = reserve(target, group_id(group.0)?)?;
+        check_unused(target, group)?;
+        let mut snapshot = FirstSnapshot::begin(&*target.store, group)?;
+        let (summary, index) = snapshot.copy_key_values(backup, None, None)?;
+        check_format(summary.format)?;
+        Ok(CopiedStore { group, snapshot, index, format: summary.format, reservation })
+    }
+
+    /// Adds the writes that start the group's log. Hold the result until they are written.
+    fn commit(self, target: &mut Target, batches: &mut Vec<LogBatch>) -> Result<Option<Reservation>, RecoveryError> {
+        let membership = target.new_membership(self.format)?;
+        target.record_cluster(self.group, &membership)?;
+        batches.push(machine_record(self.group, MachineId::new(MachineKind::KeyValue, None)));
+        batches.push(self.snapshot.commit(self.group, self.index, Term(1), membership)?);
+        Ok(self.reservation)
+    }
 }
 
 /// Copies a custom state machine's snapshot. An external state stores the cluster ID from the snapshot's head with its

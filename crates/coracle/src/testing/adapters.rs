@@ -80,7 +80,8 @@ pub async fn check_transport(factory: impl Factory + Clone + 'static) -> Report 
 /// transport and storage, but no peers.
 ///
 /// # Panics
-/// Panics with the failed step.
+/// Panics with the failed step, after at most two minutes. Install a `tracing` subscriber to see why peers cannot
+/// connect.
 pub async fn check_cluster(builders: [Builder; 3]) {
     shut_down(grow_cluster(builders).await).await;
 }

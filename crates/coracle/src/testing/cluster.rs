@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     BuildError, Builder, Node,
+    combined::{FORMAT as STORE_FORMAT, StoreState},
     machine::MachineChanges,
     testing::{
         disk::Disk,
@@ -223,12 +224,48 @@ impl TestCluster {
             }
         };
         self.within_timeout("the nodes to converge", converged).await;
+        let stores_converged = async {
+            while !self.have_stores_converged().await {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        self.within_timeout("the key-value stores to converge", Box::pin(stores_converged)).await;
         if self.state.lock().checks_states
             && let Some(warning) = self.within_timeout("the replicas' states", Box::pin(self.compare_states())).await
             && !std::mem::replace(&mut self.state.lock().has_warned, true)
         {
             eprintln!("warning: {warning}\nThat is harmless for a set or a heap; compare_exactly makes it fail.");
         }
+    }
+
+    /// Returns whether the [stores](Builder::key_value_store) on the leader's side have its members and writes.
+    async fn have_stores_converged(&self) -> bool {
+        let nodes = self.running();
+        if nodes.iter().any(|(_, node)| node.parts.combined.is_none()) {
+            return true;
+        }
+        let Some((leader, status)) = self.find_leader() else { return false };
+        let is_member = |(index, node): &(usize, Node)| {
+            self.network.is_connected(leader, *index) && status.membership.node(node.id()).is_some()
+        };
+        let members: Vec<Node> = nodes.into_iter().filter(is_member).map(|(_, node)| node).collect();
+        let is_up = |id| members.iter().any(|node| node.id() == id);
+        let can_create = status.format() >= STORE_FORMAT && status.membership.voters().all(is_up);
+        for node in &members {
+            let store = match StoreState::of(node) {
+                StoreState::Running(store) => store,
+                StoreState::NotCreated if !can_create => continue,
+                _ => return false,
+            };
+            let own = store.raft_status();
+            let role = |status: &Status, id| status.membership.node(id).map(|member| member.role);
+            let has_followed = role(&own, node.id()) == role(&status, node.id())
+                && own.membership.nodes.iter().all(|member| role(&status, member.id).is_some());
+            if !has_followed || own.membership.is_joint() || store.read_barrier().await.is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Polls `condition` until it returns true. `what` completes the message "timed out waiting for …".

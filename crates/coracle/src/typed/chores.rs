@@ -84,7 +84,7 @@ async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
 }
 
 /// Waits until the replica's status reflects all committed entries.
-pub(super) async fn catch_up(node: &Node) -> Result<(), RequestError> {
+pub(crate) async fn catch_up(node: &Node) -> Result<(), RequestError> {
     node.query(Query::Version.encode(), Consistency::Linearizable).await.map(drop)
 }
 

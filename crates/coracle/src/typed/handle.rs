@@ -21,7 +21,7 @@ use super::{
 
 /// Time that a rejected command waits for the members' versions to reach the log. A node announces its version only
 /// after it has started, so a command that directly follows an upgrade would otherwise fail.
-const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(2);
+pub(super) const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// A handle to a typed state machine, from [`Node::typed`](crate::Node::typed). Cloning is cheap, and the node keeps
 /// running while a handle exists.
@@ -221,15 +221,18 @@ impl<M: Protocol> TypedHandle<M> {
         consistency: Consistency,
     ) -> Result<T, TypedError> {
         let response = self.client.query(query.encode(), consistency, &self.options).await?;
-        match Response::decode(&response) {
-            Some(Response::Done(answer)) => Encoding::Lossless
-                .decode(answer)
-                .map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}"))),
-            Some(Response::Unencodable(why)) => Err(TypedError::Codec(format!("cannot serialize the answer: {why}"))),
-            Some(Response::Invalid(why)) => Err(TypedError::Codec(format!("cannot deserialize the query: {why}"))),
-            Some(Response::Panicked(what)) => Err(TypedError::Query(what.to_owned())),
-            _ => Err(TypedError::Codec("the state machine sent an invalid response".to_owned())),
-        }
+        let answer = Encoding::Lossless.decode(encoded_answer(&response)?);
+        answer.map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}")))
+    }
+}
+
+pub(super) fn encoded_answer(response: &[u8]) -> Result<&[u8], TypedError> {
+    match Response::decode(response) {
+        Some(Response::Done(answer)) => Ok(answer),
+        Some(Response::Unencodable(why)) => Err(TypedError::Codec(format!("cannot serialize the answer: {why}"))),
+        Some(Response::Invalid(why)) => Err(TypedError::Codec(format!("cannot deserialize the query: {why}"))),
+        Some(Response::Panicked(what)) => Err(TypedError::Query(what.to_owned())),
+        _ => Err(TypedError::Codec("the state machine sent an invalid response".to_owned())),
     }
 }
 
@@ -238,8 +241,13 @@ pub(super) fn decode_reply<T: Serialize + DeserializeOwned>(
     version: u32,
     response: &[u8],
 ) -> Result<T, TypedError> {
+    encoding.decode(encoded_reply(version, response)?).map_err(TypedError::Reply)
+}
+
+#[inline]
+pub(super) fn encoded_reply(version: u32, response: &[u8]) -> Result<&[u8], TypedError> {
     match Response::decode(response) {
-        Some(Response::Done(reply)) => encoding.decode(reply).map_err(TypedError::Reply),
+        Some(Response::Done(reply)) => Ok(reply),
         Some(Response::Unencodable(why)) => Err(TypedError::Reply(why.to_owned())),
         Some(Response::Unsupported { node, supported }) => {
             Err(TypedError::UnsupportedVersion { version, supported, node })

@@ -12,19 +12,20 @@ mod attempt;
 mod changes;
 mod chores;
 mod client;
-mod error;
 mod external;
+pub(crate) mod gateway;
 mod handle;
 mod subscription;
 
+#[cfg(feature = "client")]
+pub use coracle_client::typed::RemoteHandle;
 pub use coracle_core::{Index, LogTime};
-pub use coracle_typed::{ApplyContext, CustomSnapshot, Protocol, SnapshotError, Typed, TypedMachine};
+pub use coracle_typed::{ApplyContext, CustomSnapshot, Protocol, SnapshotError, Typed, TypedError, TypedMachine};
 
-pub(crate) use self::client::TypedClient;
 pub use self::{
     changes::{Change, ChangeKind, TypedChanges},
-    error::{OpenError, TypedError},
-    external::{Record, RecordChange, TypedExternal, TypedExternalState},
+    external::{OpenError, Record, RecordChange, TypedExternal, TypedExternalState},
     handle::TypedHandle,
     subscription::{AppliedCommand, TypedSubscription},
 };
+pub(crate) use self::{chores::catch_up, client::TypedClient};

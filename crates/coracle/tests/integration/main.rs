@@ -4,6 +4,7 @@
 
 mod admin;
 mod any_backup;
+mod combined;
 mod committed;
 mod common;
 mod conformance;
@@ -12,6 +13,7 @@ mod examples;
 mod format_hold;
 mod groups;
 mod join;
+mod leading;
 mod locks;
 mod machines;
 mod many_groups;

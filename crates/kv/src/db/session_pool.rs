@@ -119,6 +119,23 @@ impl SessionPool {
         }
     }
 
+    /// Tells the replicas that all completed writes were answered, so that they discard the cached replies.
+    ///
+    /// # Errors
+    /// Returns the last attempt's error.
+    pub async fn acknowledge<E: AttemptError>(
+        &self,
+        host: &impl SessionHost<E>,
+        options: &HandleOptions,
+    ) -> Result<(), E> {
+        let mut attempts = Attempts::new(options);
+        let sessions = self.sessions.lock().clone();
+        for session in sessions {
+            self.check(host, &session, &mut attempts).await?;
+        }
+        Ok(())
+    }
+
     pub(super) fn count(&self) -> usize {
         self.sessions.lock().len()
     }

@@ -41,7 +41,7 @@ pub(crate) mod replace;
 pub(crate) mod side_log;
 pub(crate) mod tombstone;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, Membership, NodeId, NodeRecord, Withdrawal};
@@ -78,6 +78,9 @@ pub(crate) enum StartKind {
     Successor,
 }
 
+/// Yields a companion group's first entry, an encoded membership, once the main group has committed it (C38).
+pub type FirstEntry = Pin<Box<dyn Future<Output = Bytes> + Send>>;
+
 /// Restores the node's cluster from the store. If there is none, bootstraps or joins a cluster as configured, and
 /// persists it.
 ///
@@ -86,6 +89,7 @@ pub(crate) enum StartKind {
 pub(crate) async fn bootstrap(
     options: &GroupOptions,
     start: &StartOptions,
+    first_entry: Option<FirstEntry>,
     resources: &Resources,
     state: &Arc<SharedNodeState>,
     process: &Process,
@@ -105,8 +109,10 @@ pub(crate) async fn bootstrap(
         if let Some(address) = original.clone() {
             return Err(FoundingRefusal::Copied { address, id: own.id }.into());
         }
-        join_cluster::check_own_cluster(options, own, &process.transport, &restored).await?;
-        warn_of_ignored_options(options, start, state, &restored);
+        if first_entry.is_none() {
+            join_cluster::check_own_cluster(options, own, &process.transport, &restored).await?;
+            warn_of_ignored_options(options, start, state, &restored);
+        }
         state.addresses.history.get_or_init(|| restored.addresses);
         if let Some(leader) = restored.contradicted_by {
             state.withdrawal.get_or_init(|| Withdrawal::Contradicted { leader });
@@ -125,6 +131,9 @@ pub(crate) async fn bootstrap(
             "it is empty, but the node belongs to cluster {cluster}; if a restore was interrupted, run it again"
         );
         return Err(StorageError::damaged("the log", what).into());
+    }
+    if let Some(first_entry) = first_entry {
+        return enter_as_companion(first_entry.await, resources, state).await.map(|()| StartKind::New);
     }
     match enter(options, limit, resources, state, process).await {
         Err(refusal) if start.replace_wiped && replace::is_wiped(&refusal) => {
@@ -162,6 +171,18 @@ async fn enter(
         Err(_) => return Err(timed_out(limit, &state.bootstrap.with_founding(|founding| founding.missing()))),
     };
     complete_formation(resources, state, first, &membership).await
+}
+
+/// Persists a companion's first entry if that lists this node, and otherwise waits for an invitation.
+async fn enter_as_companion(first: Bytes, resources: &Resources, state: &SharedNodeState) -> Result<(), StartError> {
+    let own = state.own();
+    if let Ok(membership) = Membership::decode(first.clone())
+        && membership.node(own.id).is_some_and(|record| record.incarnation == own.incarnation)
+    {
+        return complete_formation(resources, state, first, &membership).await;
+    }
+    state.bootstrap.begin_joining();
+    complete_join(resources, state, state.bootstrap.invited().await, Former::Nothing).await
 }
 
 /// Brings a deleted replica back. Only an explicit join does so: bootstrapping would silently replace the group's data
@@ -373,9 +394,9 @@ fn decode_answer<A: Wire>(answer: &[u8]) -> Result<A, String> {
 }
 
 impl Background {
-    pub(crate) fn spawn_tasks(self, options: &GroupOptions, kind: StartKind) {
+    pub(crate) fn spawn_tasks(self, options: &GroupOptions, asks_to_join: bool) {
         let mode = &options.founding;
-        if matches!(mode, BootstrapMode::Join(_) | BootstrapMode::Discover(_)) && kind != StartKind::Successor {
+        if matches!(mode, BootstrapMode::Join(_) | BootstrapMode::Discover(_)) && asks_to_join {
             tokio::spawn(self.clone().keep_joining(mode.clone(), options.join_role).in_current_span());
         }
         tokio::spawn(self.look_after_members(MovedMembers::new(mode.clone())).in_current_span());

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term, Withdrawal};
@@ -24,6 +24,7 @@ use crate::{
         replacements::Replacements,
         state_questions::StateQuestions,
     },
+    error::StopReason,
     io::external::ExternalLink,
     observe::{
         connections::{Connections, Handshake},
@@ -64,6 +65,10 @@ pub(crate) struct SharedNodeState {
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     pub(crate) withdrawal: OnceLock<Withdrawal>,
+    /// The reason that the group's companion has stopped, which stops this group too.
+    pub(crate) companion_failure: OnceLock<StopReason>,
+    /// Whether a server lets operators administer this group.
+    pub(crate) is_served: AtomicBool,
     /// Link to the state machine, if its state lives outside the store.
     external: OnceLock<Arc<ExternalLink>>,
     state: Mutex<State>,
@@ -96,7 +101,7 @@ struct State {
     /// Nodes that may connect to this one. `None` until the store has been read.
     peers: Option<BTreeMap<NodeId, NodeRecord>>,
     /// Peers that rejected this node because it is not in their membership.
-    rejected_by: BTreeSet<NodeId>,
+    rejected_by: BTreeMap<NodeId, Rejection>,
     /// Describes the space shortage while the log is blocked by a full disk.
     no_space: Option<String>,
     /// Cluster format in effect at the log's end (C26).
@@ -111,6 +116,15 @@ struct State {
     status: Option<watch::Receiver<Arc<Status>>>,
     /// The last log entry's term and index, as last published.
     log_end: (Term, Index),
+}
+
+/// A peer's refusal to treat this node as a member. It counts only if it came from that peer, and not from another
+/// process at its address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rejection {
+    New,
+    Checking,
+    Confirmed,
 }
 
 impl SharedNodeState {
@@ -144,6 +158,8 @@ impl SharedNodeState {
             majority_room: watch::Sender::new(u64::MAX),
             fatal: OnceLock::new(),
             withdrawal: OnceLock::new(),
+            companion_failure: OnceLock::new(),
+            is_served: false.into(),
             external: OnceLock::new(),
             state: Mutex::new(state),
         }
@@ -341,11 +357,39 @@ impl SharedNodeState {
     /// Records that `peer` rejected this node as a non-member. Returns whether the rejection is new.
     pub(crate) fn add_rejection(&self, peer: NodeId) -> bool {
         let mut state = self.state.lock();
-        state.peers.as_ref().is_some_and(|peers| peers.contains_key(&peer)) && state.rejected_by.insert(peer)
+        let is_new = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&peer))
+            && !state.rejected_by.contains_key(&peer);
+        if is_new {
+            state.rejected_by.insert(peer, Rejection::New);
+        }
+        is_new
     }
 
+    /// Returns the peers whose rejections have yet to be confirmed, once each.
+    pub(crate) fn take_unconfirmed_rejections(&self) -> Vec<NodeId> {
+        let mut state = self.state.lock();
+        let new = state.rejected_by.iter_mut().filter(|(_, rejection)| **rejection == Rejection::New);
+        new.map(|(peer, rejection)| {
+            *rejection = Rejection::Checking;
+            *peer
+        })
+        .collect()
+    }
+
+    /// Confirms a rejection if it came from the member itself, and otherwise forgets it.
+    pub(crate) fn settle_rejection(&self, peer: NodeId, is_from_member: bool) {
+        let rejected_by = &mut self.state.lock().rejected_by;
+        if is_from_member {
+            rejected_by.entry(peer).and_modify(|rejection| *rejection = Rejection::Confirmed);
+        } else {
+            rejected_by.remove(&peer);
+        }
+    }
+
+    /// Returns the peers whose rejections are confirmed.
     pub(crate) fn rejected_by(&self) -> BTreeSet<NodeId> {
-        self.state.lock().rejected_by.clone()
+        let state = self.state.lock();
+        state.rejected_by.iter().filter(|(_, it)| **it == Rejection::Confirmed).map(|(peer, _)| *peer).collect()
     }
 
     pub(crate) fn clear_rejections(&self) {

@@ -1,11 +1,17 @@
 //! Keeps the transport's peers and the node's membership state in sync with the log.
 
-use coracle_core::{MemberRole, NodeId, NodeRecord, Status, Time};
-use coracle_transport::{Address, Peer};
+use coracle_core::{ClusterFormat, MemberRole, NodeId, NodeRecord, Status, Time};
+use coracle_transport::{Address, Peer, Transport};
 
 use crate::{
-    cluster::{known_peers::PeerChange, shared_state::MembershipState},
+    cluster::{
+        applied::MemberQuestion,
+        known_peers::PeerChange,
+        request_header::Tag,
+        shared_state::{MembershipState, SharedNodeState},
+    },
     event_loop::EventLoop,
+    inbox::Control,
     observe::{event::NodeEvent, observation::Observation, observers::Detail},
 };
 
@@ -89,6 +95,22 @@ impl EventLoop {
     /// Concludes that this node was removed while it was down if there is no leader and most voters reject the node.
     pub(super) fn check_rejections(&mut self, now: Time) {
         let status = self.replica.status();
+        for member in self.state.take_unconfirmed_rejections() {
+            let question = MemberQuestion { group: self.state.group(), cluster: status.membership.cluster, member };
+            // Version 0.1.0 does not answer it.
+            let question = Some(question).filter(|_| status.format() > ClusterFormat::V0_1_0.number());
+            let state = self.state.clone();
+            let transport = self.transport.clone();
+            let inbox = self.inbox.clone();
+            tokio::spawn(async move {
+                let is_member = match question {
+                    Some(question) => answers_as_member(&state, &*transport, question).await,
+                    None => true,
+                };
+                state.settle_rejection(member, is_member);
+                inbox.push_control(Control::Rejected);
+            });
+        }
         let rejected_by = self.state.rejected_by();
         let voters: Vec<NodeId> = status.membership.voters().filter(|id| *id != status.id).collect();
         let count = voters.iter().filter(|id| rejected_by.contains(id)).count();
@@ -104,6 +126,17 @@ impl EventLoop {
         self.publish(now);
         self.emit(NodeEvent::Removed);
     }
+}
+
+/// Returns whether the member itself runs at its address. A replaced member that returns with its old data has the same
+/// address, and rejects the newer members too.
+async fn answers_as_member(state: &SharedNodeState, transport: &dyn Transport, question: MemberQuestion) -> bool {
+    for address in state.possible_addresses(question.member) {
+        if transport.ask(&address, question.encode(Tag::Applied)).await.is_ok_and(|answer| !answer.is_empty()) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the member's addresses that this version can parse.

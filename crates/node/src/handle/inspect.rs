@@ -89,7 +89,7 @@ impl Node {
     }
 
     /// Returns whether this node was the leader when it last published its status. Leadership can move at any time, so
-    /// use a lock for work that must not run twice.
+    /// run a leader's work with [`Node::while_leader`].
     pub fn is_leader(&self) -> bool {
         self.is_running() && self.shared.status.borrow().role == Role::Leader
     }

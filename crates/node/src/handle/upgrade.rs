@@ -16,6 +16,7 @@ const FEATURES: [(ClusterFormat, &[&str]); 4] = [
             "keys and members above 6 KiB on sled storage",
             "compact edits of small Redis collections",
             "replicated initial states for typed state machines",
+            "the key-value store beside a typed state machine",
         ],
     ),
 ];

@@ -13,6 +13,8 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId, Withdrawal};
+use coracle_replica::{Completion, Input};
+use coracle_storage::StorageError;
 use coracle_transport::{Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
@@ -133,6 +135,14 @@ impl GroupHost {
         self.state.write().is_storage_lost = true;
         for group in self.select(|_| true) {
             group.inbox.push_control(Control::StorageLost);
+        }
+    }
+
+    /// Stops all groups, as their next storage request would.
+    pub(crate) fn report_stopped_store(&self, error: &StorageError) {
+        for group in self.select(|_| true) {
+            let failed = Completion::Failed { what: error.to_string(), is_log: false, is_damage: error.is_damage() };
+            group.inbox.push_input(Input::Done(failed));
         }
     }
 
@@ -419,7 +429,6 @@ impl Host for GroupHost {
 #[cfg(test)]
 mod tests {
     use coracle_core::{Body, Term};
-    use coracle_replica::Input;
 
     use super::*;
     use crate::{

@@ -20,4 +20,7 @@ coracle_storage::internal::simulator::declare_probes! {
     LONG_QUERY_DROPPED: Mark;
     /// A process deletes its replica of a group that another process has deleted.
     ORPHAN_DELETED: Mark;
+
+    /// A new leader starts its task before it has applied the earlier entries.
+    LEADER_TASK_STARTS_EARLY: Bug;
 }

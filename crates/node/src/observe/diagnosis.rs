@@ -145,6 +145,10 @@ pub enum ProblemKind {
     MemberImpaired,
     /// Another member lags, or is receiving a snapshot.
     MemberBehind,
+    /// The key-value store beside a typed state machine does not exist yet, or lacks some of the voters.
+    StoreIncomplete,
+    /// Another group in this process has no leader.
+    OtherGroup,
     /// The data has reached the quota.
     Quota,
     /// The disk is down to its reserve.
@@ -185,6 +189,8 @@ impl ProblemKind {
             ProblemKind::MemberUnreachable => "member-unreachable",
             ProblemKind::MemberImpaired => "member-impaired",
             ProblemKind::MemberBehind => "member-behind",
+            ProblemKind::StoreIncomplete => "store-incomplete",
+            ProblemKind::OtherGroup => "other-group",
             ProblemKind::Quota => "quota",
             ProblemKind::DiskReserve => "disk-reserve",
             ProblemKind::SnapshotRoom => "snapshot-room",

@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     problems::{self, Report},
+    scope::warn_of_other_groups,
     status,
 };
 use crate::common::{
@@ -39,7 +40,8 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let millis = started.elapsed().as_millis();
     let remaining = cluster.timeout().saturating_sub(started.elapsed());
     let reads = join_all(cluster.endpoints.iter().map(|endpoint| read_problem(&client, endpoint, remaining)));
-    let ((views, reports), failed_reads) = tokio::join!(diagnose_all(&client, remaining), reads);
+    let scope = timeout(remaining, warn_of_other_groups(&client));
+    let ((views, reports), failed_reads, _) = tokio::join!(diagnose_all(&client, remaining), reads, scope);
     if let Some(clusters) = status::different_clusters(&views) {
         return Err(Failure::new(Code::Unavailable, clusters));
     }

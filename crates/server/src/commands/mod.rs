@@ -25,6 +25,7 @@ mod progress;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod scan;
+mod scope;
 pub(crate) mod space;
 pub(crate) mod status;
 pub(crate) mod top;

@@ -24,7 +24,7 @@ use crate::common::{
 
 pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let client = connect::client(cluster)?;
-    let views = client.statuses().await;
+    let (views, ()) = tokio::join!(client.statuses(), super::scope::warn_of_other_groups(&client));
     let details = join_all(views.iter().map(|view| Details::of(&client, view))).await;
     let nodes = views.iter().zip(&details).map(|(view, details)| as_json(view, details)).collect();
     let (nodes, table) = super::verify::add_to_status(&client, &views, nodes, table(&views, &details)).await;

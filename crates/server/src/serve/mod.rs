@@ -292,7 +292,9 @@ fn client_address(args: &ServeArgs, api: SocketAddr) -> String {
 
 /// Returns what clients are told until the node has joined a cluster.
 fn not_ready_reason(args: &ServeArgs) -> &'static str {
-    if !args.peers.is_empty() {
+    if args.replace_wiped {
+        "this node is bootstrapping, or is waiting to replace the member at its address; its log says what it waits for"
+    } else if !args.peers.is_empty() {
         "this node is bootstrapping, and is waiting for all --peers to respond; `coracle bootstrap` lists the missing ones"
     } else if !args.join.is_empty() {
         "this node is waiting for a --join node to add it to the cluster"

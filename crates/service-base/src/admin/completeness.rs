@@ -2,18 +2,22 @@
 //!
 //! A partially replayed state may lack users, and an empty table would admit everyone. Once a table is complete, it
 //! stays so: a rebuild keeps the last one published (C31), and a snapshot replaces it in one step.
+//!
+//! The store beside a typed state machine may not exist yet. The node then has no users until it applies the store's
+//! creation, and knows them only once it has caught up with the store.
 
 use std::time::Duration;
 
 use coracle::{
     Node, NodeRole,
     core::Index,
+    internal::StoreState,
     level::{Error, ReadAt, Result, wire::is_user_command},
 };
 use tokio::{
     sync::watch,
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::internal::probes;
@@ -34,16 +38,21 @@ enum Table {
     /// Incomplete, but expected soon enough that clients wait for it.
     Awaited,
     Incomplete,
+    /// Empty for as long as the store does not exist.
+    WithoutStore,
     Complete,
 }
 
 /// Tracks whether the node's user table is complete. The default is complete.
 #[derive(Clone)]
-pub(crate) struct Completeness(watch::Receiver<Table>);
+pub(crate) struct Completeness {
+    table: watch::Receiver<Table>,
+    node: Option<Node>,
+}
 
 impl Default for Completeness {
     fn default() -> Completeness {
-        Completeness(watch::channel(Table::Complete).1)
+        Completeness { table: watch::channel(Table::Complete).1, node: None }
     }
 }
 
@@ -53,27 +62,43 @@ impl Completeness {
         if probes::INCOMPLETE_USER_TABLE.is_on() {
             return Completeness::default();
         }
-        if node.kv().users().is_none() || has_replayed(node) && continues_stored_users(node) {
+        let is_complete = matches!(StoreState::of(node), StoreState::Running(store) if has_replayed(store) && continues_stored_users(store));
+        if node.kv().users().is_none() {
+            // The other members may have a store that this node lacks.
+            return Completeness { table: watch::channel(Table::WithoutStore).1, node: Some(node.clone()) };
+        }
+        if is_complete {
             return Completeness::default();
         }
-        let (node, (table, receiver)) = (node.clone(), watch::channel(Table::Awaited));
+        let (table, receiver) = watch::channel(Table::Awaited);
+        let completeness = Completeness { table: receiver, node: Some(node.clone()) };
+        let node = node.clone();
         tasks.spawn(async move {
+            let store = wait_for_store(&node, &table).await;
             let confirmed = async {
-                while node.kv().get_many(ReadAt::Linearizable, Vec::new()).await.is_err() {
+                while store.kv().get_many(ReadAt::Linearizable, Vec::new()).await.is_err() {
                     sleep(WAITING_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = confirmed => {}
-                () = complete_without_quorum(&node, &table) => {}
+                () = complete_without_quorum(store, &table) => {}
             }
             table.send_replace(Table::Complete);
         });
-        Completeness(receiver)
+        completeness
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        *self.0.borrow() == Table::Complete
+        let table = *self.table.borrow();
+        match (table, &self.node) {
+            (Table::WithoutStore, Some(node)) => match StoreState::of(node) {
+                StoreState::NotCreated => true,
+                StoreState::Joining => false,
+                StoreState::Running(_) => node.kv().users().is_none(),
+            },
+            _ => table == Table::Complete,
+        }
     }
 
     /// Checks that the table is complete. Waits for it if the node has only just started.
@@ -84,8 +109,35 @@ impl Completeness {
         if self.is_complete() {
             return Ok(());
         }
-        let _ = self.0.clone().wait_for(|table| *table != Table::Awaited).await;
+        let _ = self.table.clone().wait_for(|table| *table != Table::Awaited).await;
         if self.is_complete() { Ok(()) } else { Err(Error::Unavailable(INCOMPLETE.to_owned())) }
+    }
+}
+
+/// Returns the group that holds the users, once it runs on this node.
+async fn wait_for_store<'a>(node: &'a Node, table: &watch::Sender<Table>) -> &'a Node {
+    let mut awaited_since = Instant::now();
+    loop {
+        let is_confirmed = *table.borrow() == Table::WithoutStore;
+        let state = match StoreState::of(node) {
+            // A replica that is replaying its log may not have reached the creation yet.
+            StoreState::NotCreated if !is_confirmed => {
+                timeout(LEADER_TIMEOUT, StoreState::confirmed(node)).await.ok().and_then(std::result::Result::ok)
+            }
+            state => Some(state),
+        };
+        table.send_replace(match state {
+            Some(StoreState::NotCreated) => {
+                awaited_since = Instant::now();
+                Table::WithoutStore
+            }
+            _ if awaited_since.elapsed() < WAIT_TIMEOUT => Table::Awaited,
+            _ => Table::Incomplete,
+        });
+        if let Some(StoreState::Running(store)) = state {
+            return store;
+        }
+        sleep(WAITING_POLL_INTERVAL).await;
     }
 }
 

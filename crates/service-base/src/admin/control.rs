@@ -46,6 +46,14 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error>;
     /// Returns the latest completed replica comparison.
     fn last_comparison(&self) -> Option<Comparison>;
+    /// Returns whether the key-value store beside a typed state machine has yet to finish its comparison.
+    async fn is_store_comparing(&self) -> Result<bool, Error> {
+        Ok(false)
+    }
+    /// Counts the groups in this process that the server does not cover.
+    fn other_groups(&self) -> u64 {
+        0
+    }
     async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId>;
     /// Makes the node avoid leadership for this time.
     fn weaken(&self, duration: Duration);

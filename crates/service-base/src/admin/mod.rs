@@ -27,7 +27,8 @@ use coracle::{
         ClusterError, Refusal, RefusalKind,
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
-    core::{CallOff, CalledOff, Index, MembershipChange, NodeId, RejectReason, Term},
+    core::{CallOff, CalledOff, Index, MemberRole, MembershipChange, NodeId, RejectReason, Term},
+    internal::{OtherGroups, StoreState, is_store_comparing},
     level::{Error, ReadAt, Revision, machine::Comparison},
     storage::{Durability, SnapshotSource},
     transport::Address,
@@ -203,6 +204,14 @@ impl NodeControl for LocalNode {
         self.node.last_comparison()
     }
 
+    async fn is_store_comparing(&self) -> Result<bool, Error> {
+        is_store_comparing(&self.node).await
+    }
+
+    fn other_groups(&self) -> u64 {
+        OtherGroups::of(&self.node).map_or(0, |others| others.count() as u64)
+    }
+
     fn weaken(&self, duration: Duration) {
         self.node.weaken(duration);
     }
@@ -215,7 +224,10 @@ impl NodeControl for LocalNode {
     }
 
     async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error> {
-        if linearizable {
+        let no_quorum = |error: RequestError| Error::Unavailable(format!("cannot read the typed state: {error}"));
+        if linearizable
+            && !matches!(StoreState::confirmed(&self.node).await.map_err(no_quorum)?, StoreState::NotCreated)
+        {
             self.node.kv().get_many(ReadAt::Linearizable, Vec::new()).await?;
         }
         let data = self.node.data_size().map(|data| pb::DataUsage {
@@ -291,6 +303,16 @@ impl LocalNode {
 
     async fn remove_member(&self, id: NodeId) -> OperatorResult<()> {
         self.check_leader_known()?;
+        if let Some(groups) = OtherGroups::of(&self.node).and_then(|others| others.unserved_with(id)) {
+            let why = format!(
+                "node {id} is also a member of {groups}, which would keep it; remove it there first, with Node::leave in the application"
+            );
+            return Err(refused(RefusalKind::Refused, why));
+        }
+        if self.is_only_voter_in_store(id) {
+            let why = format!("node {id} is the only voter in the key-value store; retry once another has joined it");
+            return Err(refused(RefusalKind::Refused, why));
+        }
         match self.node.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await {
             Ok(_) => {
                 // Callers have short deadlines, so those that need a definite answer follow the member list.
@@ -300,10 +322,21 @@ impl LocalNode {
             Err(RequestError::Rejected(RejectReason::Membership { .. } | RejectReason::ChangeInProgress))
                 if self.node.raft_status().membership.node(id).is_none() =>
             {
-                Err(not_member(id))
+                // The key-value store may still be following an earlier removal.
+                let is_retiring = self.node.status().members.iter().any(|member| member.id == id);
+                if is_retiring { Ok(()) } else { Err(not_member(id)) }
             }
             Err(error) => Err(self.failed(&error)),
         }
+    }
+
+    /// Returns whether the other voters all have yet to vote in the key-value store beside a typed state machine.
+    fn is_only_voter_in_store(&self, id: NodeId) -> bool {
+        let main = self.node.raft_status();
+        let votes_in_main = |other: NodeId| main.membership.node(other).is_some_and(|it| it.role == MemberRole::Voter);
+        let mut others = self.node.status().members;
+        others.retain(|other| other.id != id && votes_in_main(other.id));
+        !others.is_empty() && others.iter().all(|other| other.role() == Some(MemberRole::Promotable))
     }
 
     async fn hand_over(&self, to: Option<NodeId>) -> OperatorResult<NodeId> {

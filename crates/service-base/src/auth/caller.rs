@@ -109,6 +109,14 @@ impl Caller {
         user
     }
 
+    /// Checks that this node knows its cluster's users.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] while the user table is incomplete.
+    pub(crate) async fn check_users_known(&self) -> Result<()> {
+        self.0.access.completeness.check().await
+    }
+
     /// Returns a store that checks the user's current roles on every call.
     pub(crate) fn kv(&self) -> Arc<dyn Kv> {
         self.kv_with(Some(self.audit().clone()))
@@ -145,7 +153,7 @@ impl Caller {
         &self.0.login
     }
 
-    pub(super) fn name(&self) -> Option<&str> {
+    pub(crate) fn name(&self) -> Option<&str> {
         if let Login::User { name, .. } = &self.0.login { Some(name) } else { None }
     }
 

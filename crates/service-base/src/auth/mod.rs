@@ -21,6 +21,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use coracle::{
     Node,
     client::Credentials,
+    internal::StoreState,
     level::{
         Error, ReadAt, Result,
         auth::{UserTable, Users},
@@ -51,7 +52,7 @@ use crate::{
 
 /// The user name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
-const NO_USERS: &str = "users are stored in the key-value store, which a node with a custom state machine lacks; restrict access with client certificates instead";
+const NO_USERS: &str = "users are stored in the key-value store, which a node with a custom state machine lacks; enable it with Builder::key_value_store, or restrict access with client certificates";
 /// Timeout for fetching the latest users, which only the leader knows.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same timeout for a node without users, whose cluster may still be electing its first leader.
@@ -200,8 +201,16 @@ impl AccessControl {
         if self.users.is_none() {
             return true;
         }
-        let read = timeout(time_max, self.kv.get_many(ReadAt::Linearizable, Vec::new())).await;
-        matches!(read, Ok(Ok(_)))
+        let read = async {
+            // A store that does not exist has no users.
+            if let Some(node) = self.node.as_ref().filter(|node| matches!(StoreState::of(node), StoreState::NotCreated))
+                && matches!(StoreState::confirmed(node).await, Ok(StoreState::NotCreated))
+            {
+                return true;
+            }
+            self.kv.get_many(ReadAt::Linearizable, Vec::new()).await.is_ok()
+        };
+        timeout(time_max, read).await.unwrap_or(false)
     }
 
     async fn authenticate(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Login> {

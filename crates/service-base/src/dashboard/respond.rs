@@ -64,8 +64,7 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
     response
 }
 
-const NO_CLUSTER: &str =
-    "this node has not joined a cluster yet; run `coracle bootstrap` to see which peers it is waiting for";
+const NO_CLUSTER: &str = "this node has not joined a cluster yet; run `coracle bootstrap` to see which peers it is waiting for, or check its log";
 
 /// Responds to a request that requires authentication once users exist.
 async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<Response> {

@@ -7,7 +7,7 @@ use coracle::{
         Refusal, RefusalKind,
         pb::{
             self, cluster_server::Cluster, diagnostics_server::Diagnostics, inspection_server::Inspection,
-            metadata_server::Metadata, monitoring_server::Monitoring, problems_server::Problems,
+            metadata_server::Metadata, monitoring_server::Monitoring, problems_server::Problems, scope_server::Scope,
             upgrades_server::Upgrades,
         },
         status,
@@ -140,6 +140,13 @@ impl Upgrades for ClusterService {
 impl Problems for ClusterService {
     async fn list_problems(&self, _: Request<pb::ListProblemsRequest>) -> Result<Response<pb::ProblemList>, Status> {
         Ok(Response::new(self.node.problems()))
+    }
+}
+
+#[tonic::async_trait]
+impl Scope for ClusterService {
+    async fn get_scope(&self, _: Request<pb::GetScopeRequest>) -> Result<Response<pb::GetScopeResponse>, Status> {
+        Ok(Response::new(pb::GetScopeResponse { other_groups: self.node.other_groups() }))
     }
 }
 

@@ -150,7 +150,7 @@ impl Gate {
             return Ok(client);
         }
         let caller = self.open.access.log_in_with_header(&self.peer, authorization.as_ref()).await?;
-        let api = Arc::new(self.open.with_kv(caller.kv()));
+        let api = Arc::new(self.open.for_client(&caller, &self.peer));
         let client = Arc::new(LoggedIn { authorization, caller, api });
         *self.latest.lock() = Some(Arc::clone(&client));
         Ok(client)

@@ -29,6 +29,7 @@ mod outbox;
 mod pipeline;
 mod ready_queue;
 mod space;
+mod typed;
 mod users;
 mod verification;
 mod watch;
@@ -50,7 +51,7 @@ mod unary_tests;
 #[cfg(feature = "etcd")]
 use coracle_etcd::is_etcd_path;
 pub(crate) use not_ready::reject_requests;
-pub(crate) use service::{ApiLimits, serve};
+pub(crate) use service::{ApiLimits, OptionalApis, serve};
 
 use crate::admin::NodeControl;
 

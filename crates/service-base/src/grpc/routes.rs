@@ -13,9 +13,11 @@ use coracle::client::pb::{
     metadata_server::{self, MetadataServer},
     monitoring_server::{self, MonitoringServer},
     problems_server::{self, ProblemsServer},
+    scope_server::{self, ScopeServer},
     space_server::{self, SpaceServer},
     stale_backup_server::{self, StaleBackupServer},
     store_server::{self, StoreServer},
+    typed_machine_server::{self, TypedMachineServer},
     upgrades_server::{self, UpgradesServer},
     users_server::{self, UsersServer},
     verification_server::{self, VerificationServer},
@@ -67,7 +69,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 16] = [
+pub(super) static ROUTES: [Route; 18] = [
     Route {
         streams: &["Pipeline", "Watch", "WatchMany"],
         needs_leader: true,
@@ -82,6 +84,14 @@ pub(super) static ROUTES: [Route; 16] = [
         streams: &["Exchange", "Watch", "WatchMany"],
         needs_leader: true,
         ..Route::new(store_server::SERVICE_NAME, Right::User, serve!(key_value: StoreServer))
+    },
+    Route {
+        needs_leader: true,
+        ..Route::new(
+            typed_machine_server::SERVICE_NAME,
+            Right::User,
+            serve!(TypedMachineServer, |api| api.typed.clone()),
+        )
     },
     Route {
         exceptions: &[
@@ -103,6 +113,7 @@ pub(super) static ROUTES: [Route; 16] = [
         )
     },
     Route::new(problems_server::SERVICE_NAME, Right::User, serve!(ProblemsServer, |api| api.cluster.clone())),
+    Route::new(scope_server::SERVICE_NAME, Right::User, serve!(ScopeServer, |api| api.cluster.clone())),
     Route::new(upgrades_server::SERVICE_NAME, Right::User, serve!(UpgradesServer, |api| api.cluster.clone())),
     Route::new(monitoring_server::SERVICE_NAME, Right::User, serve!(MonitoringServer, |api| api.cluster.clone())),
     Route {

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     client::{CLUSTER_ID_HEADER, status},
-    level::{Error, store::Kv},
+    level::Error,
 };
 use futures_util::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
@@ -32,12 +32,14 @@ use super::{
     quota::{Activity, BodyKind, Meter, MeteredBody},
     routes::{self, Route},
     spool::RequestBody,
+    typed::{TypedApi, TypedService},
     unary,
 };
 use crate::{
     admin::ConnectionCount,
-    auth::AccessControl,
+    auth::{AccessControl, Caller},
     listener::{Peer, PortSecurity},
+    typed::ServedMachine,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -87,16 +89,26 @@ impl Default for ApiLimits {
     }
 }
 
+/// The APIs that an application may add to the port.
+#[derive(Default)]
+pub(crate) struct OptionalApis {
+    #[cfg(feature = "etcd")]
+    pub(crate) etcd: Option<Arc<EtcdApi>>,
+    pub(crate) typed: Option<ServedMachine>,
+}
+
 /// Serves the API until `stop` completes. Then waits for the requests in flight; the caller applies the timeout.
 pub(crate) async fn serve(
     listener: TcpListener,
     security: &PortSecurity,
     access: AccessControl,
     node: Arc<dyn NodeControl>,
-    #[cfg(feature = "etcd")] etcd: Option<Arc<EtcdApi>>,
+    optional: OptionalApis,
     limits: ApiLimits,
     stop: impl Future<Output = ()>,
 ) {
+    #[cfg(feature = "etcd")]
+    let etcd = optional.etcd;
     let (stop_sender, stopping) = watch::channel(false);
     let stop = async {
         stop.await;
@@ -109,6 +121,7 @@ pub(crate) async fn serve(
         kv: Arc::new(KvService { kv: access.anyone().kv(), limits, stopping }),
         cluster: Arc::new(ClusterService::new(Arc::clone(&node))),
         standard: Arc::new(StandardServices::new(Arc::clone(&node))),
+        typed: Arc::new(TypedService { api: optional.typed.map(TypedApi::new).map(Arc::new), client: None }),
         cluster_id: node.status().cluster_id,
         access,
         node,
@@ -140,7 +153,7 @@ const STATUS: &str = "/coracle.v1.Cluster/Status";
 static TIMEOUT: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
 static CLUSTER_ID: http::HeaderName = http::HeaderName::from_static(CLUSTER_ID_HEADER);
 
-/// The state behind the services. Clients share everything except `kv`, which checks one user's roles.
+/// The state behind the services. Clients share everything except `kv` and `typed`, which check one user's roles.
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) kv: Arc<KvService>,
@@ -148,6 +161,7 @@ pub(super) struct Api {
     pub(super) access: AccessControl,
     pub(super) cluster: Arc<ClusterService>,
     pub(super) maintenance: Arc<MaintenanceService>,
+    pub(super) typed: Arc<TypedService>,
     standard: Arc<StandardServices>,
     /// Never changes, because a node only serves once it belongs to a cluster.
     cluster_id: Option<u64>,
@@ -198,9 +212,11 @@ impl hyper::service::Service<http::Request<RequestBody>> for Connection {
 }
 
 impl Api {
-    /// Returns the API for a client that accesses the store through `kv`.
-    pub(super) fn with_kv(&self, kv: Arc<dyn Kv>) -> Api {
-        Api { kv: Arc::new(KvService { kv, ..KvService::clone(&self.kv) }), ..self.clone() }
+    /// Returns the API for an authenticated client.
+    pub(super) fn for_client(&self, caller: &Caller, peer: &Peer) -> Api {
+        let kv = KvService { kv: caller.kv(), ..KvService::clone(&self.kv) };
+        let typed = TypedService { api: self.typed.api.clone(), client: Some((caller.clone(), peer.clone())) };
+        Api { kv: Arc::new(kv), typed: Arc::new(typed), ..self.clone() }
     }
 
     /// Responds to an authorized request.

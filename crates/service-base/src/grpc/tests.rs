@@ -200,7 +200,7 @@ pub(super) async fn start_with_budget(kv: Arc<dyn Kv>, limits: ApiLimits, bytes_
             let _ = stopped.await;
         };
         let access = AccessControl::new(kv, None).unwrap();
-        serve(listener, &security, access, control, None, limits, stop).await;
+        serve(listener, &security, access, control, super::OptionalApis::default(), limits, stop).await;
     });
     let client = Client::connect([&address], ClientOptions::default()).await.unwrap();
     Served { address, budget, client, node, stop: Some(stop), serving }

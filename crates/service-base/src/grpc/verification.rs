@@ -22,8 +22,12 @@ impl Verification for ClusterService {
     }
 
     async fn latest(&self, request: Request<pb::LatestComparisonRequest>) -> RpcResult<pb::LatestComparisonResponse> {
+        let awaited = request.into_inner().revision;
+        if awaited > 0 && self.node.is_store_comparing().await.map_err(to_status)? {
+            return Ok(Response::new(pb::LatestComparisonResponse { comparison: None }));
+        }
         let comparison = self.node.last_comparison().map(to_wire);
-        let is_pending = comparison.as_ref().map_or(0, |latest| latest.revision) < request.into_inner().revision;
+        let is_pending = comparison.as_ref().map_or(0, |latest| latest.revision) < awaited;
         let status = self.node.status();
         if is_pending && (status.leader_id.is_none() || status.is_state_behind) {
             let why = "the comparison has not finished, and this node has no leader or is behind";

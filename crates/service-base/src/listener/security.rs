@@ -103,7 +103,8 @@ impl PortSecurity {
         let is_trusted = is_local || self.trusts_network;
         let requires_certificate = self.requires_certificate;
         let account = self.budget.account(name, address);
-        let peer = Peer { address, port, account, is_trusted, requires_certificate, handshake: Arc::default() };
+        let peer =
+            Peer { address, port, account, is_local, is_trusted, requires_certificate, handshake: Arc::default() };
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             let securing = secure(tls.clone(), stream, peer.clone(), Arc::clone(&self.rejections));
@@ -174,6 +175,7 @@ pub(crate) struct Peer {
     /// The local port that the client connected to.
     pub(crate) port: Option<u16>,
     pub(crate) account: Account,
+    is_local: bool,
     /// Whether the client is on this machine, or in a network that the operator trusts.
     is_trusted: bool,
     requires_certificate: bool,
@@ -241,6 +243,16 @@ impl Peer {
         }
     }
 
+    /// Like [`Peer::check_trusted`], but a trusted network is not enough.
+    pub(crate) fn check_local_or_certified(&self) -> Result<()> {
+        if self.is_local || matches!(self.handshake.get(), Some(Handshake::Certified(_))) {
+            return Ok(());
+        }
+        denied(
+            "client certificate required: until the cluster has users, remote typed clients need one, even with insecure",
+        )
+    }
+
     /// Returns the user that the client's certificate names.
     pub(crate) fn certified_user(&self) -> Result<&str> {
         match self.handshake.get() {
@@ -253,6 +265,14 @@ impl Peer {
 }
 
 #[cfg(test)]
+#[test]
+fn c39_trusted_network_does_not_admit_a_typed_client_without_a_certificate() {
+    let remote = |certificate| Peer { is_local: false, ..Peer::with(true, certificate) };
+    assert!(remote(None).check_trusted().is_ok() && remote(None).check_local_or_certified().is_err());
+    assert!(remote(Some("worker")).check_local_or_certified().is_ok());
+}
+
+#[cfg(test)]
 impl Peer {
     /// Returns a client with these properties. `certificate` is the name in its certificate.
     pub(crate) fn with(is_trusted: bool, certificate: Option<&str>) -> Peer {
@@ -261,6 +281,7 @@ impl Peer {
             account: coracle_listener::Budget::default().account("test", None),
             address: None,
             port: None,
+            is_local: is_trusted,
             is_trusted,
             requires_certificate: false,
             handshake: Arc::new(handshake.into()),

@@ -18,6 +18,7 @@ use crate::{
     auth::{AccessControl, SigningKey},
     grpc::{self, ApiLimits},
     listener::{PortSecurity, ServingTask},
+    typed::ServedMachine,
 };
 
 /// Interval for checking whether a starting node is waiting for other nodes.
@@ -87,7 +88,13 @@ impl GrpcPort {
     }
 
     #[cfg_attr(not(feature = "etcd"), expect(unused_variables, reason = "the key signs only etcd tokens"))]
-    pub(super) async fn start(self, local: Arc<LocalNode>, access: AccessControl, key: SigningKey) -> ServingTask {
+    pub(super) async fn start(
+        self,
+        local: Arc<LocalNode>,
+        access: AccessControl,
+        key: SigningKey,
+        typed: Option<ServedMachine>,
+    ) -> ServingTask {
         let GrpcPort { not_ready, listener, security, limits, phase, bound_at } = self;
         not_ready.stop().await;
         let is_holding = *phase.lock() == Phase::Holding;
@@ -109,8 +116,11 @@ impl GrpcPort {
                 &security,
                 access,
                 local,
-                #[cfg(feature = "etcd")]
-                etcd,
+                grpc::OptionalApis {
+                    #[cfg(feature = "etcd")]
+                    etcd,
+                    typed,
+                },
                 limits,
                 stop,
             )

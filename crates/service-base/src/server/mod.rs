@@ -1,14 +1,18 @@
 //! Binds the client ports and serves a node on them.
 
+#[cfg(test)]
+mod group_tests;
 mod grpc_port;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod typed_tests;
 
 use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
-use coracle::{BootstrapControl, Node};
+use coracle::{BootstrapControl, Node, internal::OtherGroups, typed::Protocol};
 use coracle_listener::Budget;
 #[cfg(feature = "redis")]
 use coracle_redis::internal::probes;
@@ -24,6 +28,7 @@ use crate::{
     auth::{self, AccessControl, SigningKey},
     dashboard::HttpPort,
     listener::{PortSecurity, ServingTask, open_files},
+    typed::{ServedMachine, TypedAccess, TypedChecks},
 };
 
 /// Configures a [`Server`]. Created by [`Server::builder`].
@@ -42,6 +47,7 @@ pub struct Builder {
     serves_etcd: bool,
     not_ready_message: String,
     set_log_level: Option<SetLogLevel>,
+    typed: Option<Arc<dyn TypedChecks>>,
 }
 
 impl Builder {
@@ -55,6 +61,23 @@ impl Builder {
     /// Serves the gRPC API on `address`, for the `coracle` CLI, `coracle-client` and other gRPC clients.
     pub fn grpc(self, address: impl ToString) -> Builder {
         self.port(Port::Grpc, &address)
+    }
+
+    /// Lets other processes call the node's typed state machine `M` on the gRPC port, with a
+    /// [`RemoteHandle`](coracle::typed::RemoteHandle). The state machine needs a
+    /// [name](coracle::Builder::state_machine_name).
+    ///
+    /// If the cluster has users, only admins may call it; see [`typed_with`](Self::typed_with). Without users, clients
+    /// on other hosts need a certificate from the cluster's CA, even with [`insecure`](Self::insecure). A command that
+    /// panics in `apply` stops every replica, so admit only clients that you trust.
+    pub fn typed<M: Protocol>(self) -> Builder {
+        self.typed_with(TypedAccess::<M>::default())
+    }
+
+    /// Like [`typed`](Self::typed), but also admits other users' requests if `access` allows them. Users need the
+    /// [key-value store](coracle::Builder::key_value_store).
+    pub fn typed_with<M: Protocol>(self, access: TypedAccess<M>) -> Builder {
+        Builder { typed: Some(Arc::new(access)), ..self }
     }
 
     /// Also serves etcd's v3 API on the gRPC port, and enables the cluster's [history](coracle::level::history).
@@ -243,6 +266,7 @@ impl Builder {
             addresses,
             control,
             advertised: self.advertised,
+            typed: self.typed,
             settings: NodeSettings {
                 name: self.name,
                 set_log_level: self.set_log_level,
@@ -286,6 +310,7 @@ pub struct Listeners {
     control: BootstrapControl,
     advertised: Option<String>,
     settings: NodeSettings,
+    typed: Option<Arc<dyn TypedChecks>>,
 }
 
 impl Listeners {
@@ -323,7 +348,8 @@ impl Listeners {
     /// leader. For the same reason, a node should have only one server at a time.
     ///
     /// # Errors
-    /// Fails if the system's random number generator does.
+    /// Fails if the node's state machine does not suit [`Builder::typed`], or the system's random number generator
+    /// fails.
     pub async fn serve(self, node: &Node) -> Result<Server, Error> {
         self.start_boxed(node).await
     }
@@ -335,6 +361,7 @@ impl Listeners {
     }
 
     async fn start(self, node: &Node) -> Result<Server, Error> {
+        let typed = self.typed.map(|checks| ServedMachine::new(checks, node)).transpose()?;
         let mut ports = Vec::new();
         let mut feed = JoinSet::new();
         let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed);
@@ -354,7 +381,8 @@ impl Listeners {
             if port.limits.serves_etcd {
                 feed.spawn(auth::compat::delete_secret(Arc::clone(&local)));
             }
-            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key).await));
+            OtherGroups::of(node).iter().for_each(OtherGroups::mark_own_as_served);
+            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key, typed).await));
         }
         if let Some(port) = self.http {
             ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
@@ -398,6 +426,7 @@ impl Server {
             serves_etcd: false,
             not_ready_message: "this node is starting".to_owned(),
             set_log_level: None,
+            typed: None,
         };
         builder.client_memory(client_memory.min(Budget::BYTES_DEFAULT as u64))
     }

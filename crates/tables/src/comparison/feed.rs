@@ -91,6 +91,11 @@ impl ComparisonFeed {
         self.state().latest.clone()
     }
 
+    /// Returns whether this replica has applied a comparison's start, but not its verdict.
+    pub fn is_running(&self) -> bool {
+        self.0.state.lock().table.open.is_some()
+    }
+
     /// Returns a channel that changes whenever a comparison makes progress on this replica.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.0.changed.subscribe()

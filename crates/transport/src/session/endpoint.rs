@@ -152,7 +152,8 @@ impl<A: Adapter> Transport for Endpoint<A> {
     fn set_peer(&self, peer: Peer) {
         if !peer.addresses.iter().any(A::supports) {
             let Peer { group, id, addresses, .. } = &peer;
-            tracing::warn!(%group, %id, ?addresses, "the {} transport supports none of this peer's addresses", A::NAME);
+            let addresses = Vec::from_iter(addresses.iter().map(Address::to_string)).join(", ");
+            tracing::warn!(%group, %id, addresses, "the {} transport supports none of this peer's addresses", A::NAME);
         }
         for (line, peers) in self.shared.lines() {
             let new = peers.set(peer.clone());

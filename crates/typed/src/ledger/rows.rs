@@ -5,7 +5,8 @@
 //! | `C` | log time (u64), first index covered by the `K` rows (u64) |
 //! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 15 |
 //! | `F` | last index that has changed the application's state (u64); exists from cluster format 15 on |
-//! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 16 on |
+//! | `G` | 0 and the members that offer the key-value store (u64 each), or 1 and that store's first membership |
+//! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 17 on |
 //! | `K`, index (u64) at which a command had no effect | empty |
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
@@ -29,6 +30,7 @@ use crate::{
     codec::Encoding,
     initial::{Origin, Recorded},
     link::Link,
+    store_record::StoreRecord,
 };
 
 /// A ledger's rows, by key.
@@ -40,6 +42,7 @@ pub(super) enum Row {
     Clock,
     Deadline(u64),
     Format,
+    Store,
     Initial,
     Ineffective(u64),
     Comparisons,
@@ -55,6 +58,7 @@ impl Row {
             Row::Clock => "C".into(),
             Row::Deadline(at) => numbered(b'D', at),
             Row::Format => "F".into(),
+            Row::Store => "G".into(),
             Row::Initial => "I".into(),
             Row::Ineffective(index) => numbered(b'K', index),
             Row::Comparisons => "R".into(),
@@ -91,6 +95,7 @@ impl Ledger {
             }
             (b'D', 8, 0 | 8) => self.deadlines.extend([(number.get_u64(), value.try_get_u64().unwrap_or(0))]),
             (b'F', 0, 8) => (self.encoding, self.changed) = (Encoding::Lossless, Index(value.get_u64())),
+            (b'G', 0, _) => self.status.store = StoreRecord::decode(value)?,
             (b'I', 0, 1) => {
                 let known = [Recorded::Nothing, Recorded::Declared, Recorded::Stored];
                 self.status.initial.recorded = Some(*known.get(usize::from(value[0]))?);
@@ -119,6 +124,7 @@ impl Ledger {
             Row::Clock => numbers(&[self.time.as_millis(), self.ineffective_from]),
             Row::Deadline(at) => numbers(Some(*self.deadlines.get(&at)?).filter(|count| *count > 0).as_slice()),
             Row::Format => (self.encoding == Encoding::Lossless).then(|| numbers(&[self.changed.0]))?,
+            Row::Store => self.status.store.encode()?,
             Row::Initial => Bytes::from(vec![self.status.initial.recorded? as u8]),
             Row::Ineffective(index) => self.ineffective.contains(&index).then(Bytes::new)?,
             Row::Comparisons => self.comparisons.encode()?,
@@ -137,7 +143,7 @@ impl Ledger {
 
     /// Returns the rows that the log alone determines, except for the session table's.
     fn own_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let rows = [Row::Clock, Row::Versions, Row::Format, Row::Initial, Row::Comparisons].into_iter();
+        let rows = [Row::Clock, Row::Versions, Row::Format, Row::Store, Row::Initial, Row::Comparisons].into_iter();
         let rows = rows.chain(self.deadlines.keys().copied().map(Row::Deadline));
         let rows = rows.chain(self.ineffective.iter().copied().map(Row::Ineffective));
         let rows = rows.chain(self.confirmed.iter().copied().map(Row::Skip));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::{BuildError, Builder, FoundingRefusal, MemoryNetwork, Node, StartError, open_store};
+use coracle::{BuildError, Builder, FoundingRefusal, MemoryNetwork, Node, ProblemKind, StartError, open_store};
 use tokio::time::{Instant, sleep};
 
 use super::{MINUTE, THREE, bootstrap, empty_node, members};
@@ -72,7 +72,12 @@ async fn c02_two_wiped_members_of_three_wait_and_name_the_recovery() {
     }
     network.heal();
     let restart = |at| replacing(&network, at).peers(THREE).build();
-    for refused in <[_; 2]>::from(tokio::join!(restart(0), restart(1))) {
+    let (first, second, diagnosis) = tokio::join!(restart(0), restart(1), async {
+        sleep(MINUTE).await;
+        nodes[2].diagnose().await
+    });
+    assert!(diagnosis.healthy_voters <= 1 && diagnosis.has(ProblemKind::MemberUnreachable), "{diagnosis:?}");
+    for refused in [first, second] {
         let error = refused.unwrap_err().to_string();
         assert!(error.contains("coracle recover"), "{error}");
     }

@@ -3,14 +3,15 @@
 use std::{collections::HashMap, io, sync::Arc};
 
 use coracle::{
-    Builder, MemoryNetwork, Node, StreamTransport,
+    Builder, MemoryNetwork, Node, ProblemKind, StreamTransport,
     core::{MembershipChange, NodeRecord},
     open_store,
     storage::Store,
 };
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
-use super::{THREE, bootstrap, wait_for_members};
+use super::{MINUTE, THREE, bootstrap, wait_for_members};
 use crate::common::{get, leader};
 
 /// Connects stream transports by their names, without sockets.
@@ -96,4 +97,40 @@ async fn c01_record_keeps_an_address_that_its_node_has_never_configured() {
         wait_for_members(&nodes[1], &[recorded, others[0], others[1]]).await;
         assert_eq!(get(&nodes[0].db(), "boat").await.as_deref(), Some("coracle"));
     }
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread")]
+async fn c01_records_follow_members_that_have_all_changed_their_transport_in_one_step() {
+    let cluster = Cluster::new();
+    for node in bootstrap(3, |at| cluster.builder(at, &THREE[at..=at])).await {
+        node.shutdown().await;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let sockets = ["a", "b", "c"].map(|name| format!("{}/{name}", directory.path().display()).replace('/', "%2F"));
+    let sockets = sockets.map(|path| format!("/unix/{path}"));
+    let builders = (0..3).map(|at| cluster.builder(at, &[&sockets[at]]).peers(&sockets)).collect();
+    let nodes = crate::common::build_all(builders).await;
+    wait_for_members(&nodes[0], &sockets.map(|address| format!("voter {address}"))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c01_replaced_members_with_their_old_data_do_not_make_a_successor_think_it_was_removed() {
+    let old = Cluster::new();
+    let new = Cluster { pipes: old.pipes.clone(), ..Cluster::new() };
+    let own = ["custom:a", "custom:b", "custom:c"];
+    let start = |data: &Cluster, at: usize| data.builder(at, &own[at..=at]).peers(own).replace_wiped(true);
+    let mut nodes = crate::common::build_all((0..3).map(|at| start(&old, at)).collect()).await;
+    nodes[0].db().put("boat", "coracle").await.unwrap();
+    for (data, count) in [(&new, 3), (&old, 2)] {
+        for (at, node) in nodes[..count].iter_mut().enumerate() {
+            node.shutdown().await;
+            // A node that still knows a leader ignores rejections.
+            sleep(MINUTE / 6).await;
+            *node = start(data, at).build().await.unwrap();
+        }
+    }
+    sleep(MINUTE).await;
+    let diagnosis = nodes[2].diagnose().await;
+    assert!(!diagnosis.has(ProblemKind::Removed) && diagnosis.has(ProblemKind::NoLeader), "{diagnosis:?}");
 }

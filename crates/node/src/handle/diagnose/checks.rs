@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Index, NodeId};
+use coracle_core::{ClusterFormat, Index, NodeId};
 use coracle_replica::{Consistency, Input, RequestId, Wire};
 use tokio::{
     task::JoinSet,
@@ -65,7 +65,9 @@ pub(super) struct MemberCheck {
     /// Kept across missed pings, because the first answer after a partition can be seconds late.
     pings: VecDeque<Ping>,
     pinged_at: Option<Instant>,
-    pub(super) is_silent: bool,
+    is_silent: bool,
+    /// Whether the process at the member's address is another node, or has not started.
+    is_absent: bool,
     /// `None` if the member is silent, is starting, or runs version 0.1.3 or older.
     pub(super) report: Option<MemberReport>,
 }
@@ -78,6 +80,10 @@ impl MemberCheck {
             self.pings.truncate(PINGS_MAX - 1);
             self.pings.push_front(ping);
         }
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.is_silent || self.is_absent
     }
 
     /// Returns the fastest recent ping, unless the member missed the last one.
@@ -145,7 +151,10 @@ impl Node {
         if let Some((commit_index, _)) = answer.as_ref().filter(|_| self.raft_status().leader == Some(member)) {
             checks.add_commit(*commit_index, Instant::now());
         }
-        checks.members.entry(member).or_default().report = answer.and_then(|(_, report)| report);
+        let check = checks.members.entry(member).or_default();
+        // Any process answers a ping, and version 0.1.0 answers nothing else.
+        check.is_absent = ping.is_some() && answer.is_none() && self.format() > ClusterFormat::V0_1_0.number();
+        check.report = answer.and_then(|(_, report)| report);
     }
 
     async fn ask_report(&self, member: NodeId) -> Option<MemberReport> {

@@ -18,7 +18,7 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 /// Returns the reason why another member does not count as healthy. `lag` is the leader's view of it.
 pub(super) fn fault(member: NodeId, check: Option<&MemberCheck>, lag: Option<Lag>) -> Option<Problem> {
     let reported = check.and_then(|check| check.report.as_ref()?.fault.as_ref());
-    let problem = if check.is_some_and(|check| check.is_silent) {
+    let problem = if check.is_some_and(MemberCheck::is_unreachable) {
         let step = format!(
             "Check the network, and restart that node if it is down. If its data is lost, run `coracle leave {member}` and start an empty node with `--join`."
         );

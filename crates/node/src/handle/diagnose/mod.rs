@@ -8,7 +8,7 @@ use coracle_core::{Membership, NodeId, Status};
 pub(crate) use self::checks::Checks;
 use crate::{
     cluster::{member_report::MemberReport, shared_state::MembershipState},
-    handle::{Node, ping::Ping},
+    handle::{Node, other_groups::OtherGroups, ping::Ping},
     observe::diagnosis::{Diagnosis, Problem, ProblemKind},
 };
 
@@ -37,6 +37,7 @@ impl Node {
         faults.extend(state.faults(&status));
         let mut diagnosis = Diagnosis::default();
         diagnosis.extend(state.warnings());
+        diagnosis.extend(OtherGroups::of(self).and_then(|others| others.problem()));
 
         let mut checks = self.shared.checks.lock();
         checks.expire();
@@ -60,7 +61,7 @@ impl Node {
             faults.extend(members::fault(member, check, lag_of(member)));
             diagnosis.extend(check.and_then(|it| it.ping()).into_iter().flat_map(|ping| members::timing(member, ping)));
         }
-        let is_reachable = |id: &NodeId| !checks.members.get(id).is_some_and(|check| check.is_silent);
+        let is_reachable = |id: &NodeId| !checks.members.get(id).is_some_and(checks::MemberCheck::is_unreachable);
         let outage = self.outage(&status, leader_report, status.membership.voters().filter(is_reachable).count());
         drop(checks);
 

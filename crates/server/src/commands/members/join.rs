@@ -62,6 +62,7 @@ pub(crate) async fn join(cluster: &ClusterArgs, args: JoinArgs) -> Outcome {
     let watched = watch(&client, node, args.learner, &mut seen, &progress);
     let end = timeout_at(deadline, watched).await;
     progress.finish_and_clear();
+    crate::commands::scope::warn_of_other_groups(&client).await;
     match end {
         Ok(End::Joined { is_voter }) => {
             let member = json!({ "id": id(node), "role": role(!is_voter) });

@@ -42,6 +42,7 @@ pub(crate) async fn leave(cluster: &ClusterArgs, args: LeaveArgs) -> Outcome {
     let members = client.members().await?.members;
     let node = ids::find_in(&client, &members, &args.id).await?;
     client.leave(node).await.map_err(|error| with_hint(error.into(), node, &members))?;
+    crate::commands::scope::warn_of_other_groups(&client).await;
     match timeout(time_max, watch(&client, node)).await {
         Ok(End::Removed) => {
             out::result(cluster, json!({ "id": id(node) }), format_args!("node {} has left the cluster", id(node)))

@@ -148,6 +148,7 @@ async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Out
         true => connect::connect(&cluster.endpoints, connect::survey_options(cluster)?)?,
         false => connect::client(cluster)?,
     };
+    crate::commands::scope::warn_of_other_groups(&client).await;
     if is_stale {
         let endpoint = most_recent(&client).await?;
         let backup = client.stale_backup(&endpoint).await?;
@@ -215,13 +216,15 @@ impl SnapshotSource for Pieces {
 
 /// Reads a backup of any state machine to its end.
 pub(super) fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
-    let BackupContents { machine, index, format, key_values, .. } =
+    let BackupContents { machine, index, format, key_values, store, .. } =
         read(from, bytes, |_| Ok(())).map_err(|error| unreadable(name, &error))?;
     if let Some(summary) = key_values {
         return Ok((as_json(&summary), describe(&summary)));
     }
-    let json = json!({ "state_machine": machine.to_string(), "index": index.0, "format": format });
-    Ok((json, format!("{machine} at index {index}")))
+    let mut json = json!({ "state_machine": machine.to_string(), "index": index.0, "format": format });
+    let Some(store) = store else { return Ok((json, format!("{machine} at index {index}"))) };
+    json["key_value_store"] = as_json(&store);
+    Ok((json, format!("{machine} at index {index}, and {}", describe(&store))))
 }
 
 /// Writes a backup, verifying it on the fly.

@@ -65,7 +65,7 @@ impl Source {
     pub(super) fn read_keys(self, visit: impl FnMut(BackupKey) -> Result<()>) -> Outcome<BackupSummary> {
         let Input { name, reader, bytes } = self.input;
         let contents = read(reader, bytes, visit).map_err(|error| unreadable(&name, &error))?;
-        contents.key_values.ok_or_else(|| {
+        contents.key_values.or(contents.store).ok_or_else(|| {
             Failure::new(Code::Configuration, format!("{name} contains no keys: it belongs to {}", contents.machine))
                 .hint("Omit --prefix to restore it as a new cluster.")
         })

@@ -60,7 +60,9 @@ const NEXT_STEPS: [(Verdict, &str); 6] = [
 ];
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
-    let comparison = connect::client(cluster)?.verify(args.trust_majority).await?;
+    let client = connect::client(cluster)?;
+    let comparison = client.verify(args.trust_majority).await?;
+    super::scope::warn_of_other_groups(&client).await;
     let mut json = as_json(&comparison);
     let alarm = alarm(&comparison);
     if !cluster.json {

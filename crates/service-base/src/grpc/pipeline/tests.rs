@@ -498,8 +498,16 @@ impl KillableServer {
             let access = AccessControl::new(kv, None).unwrap();
             let security = PortSecurity::plaintext(false);
             let node = Arc::new(FakeNode::default());
-            crate::grpc::serve(listener, &security, access, node, None, ApiLimits::default(), std::future::pending())
-                .await;
+            crate::grpc::serve(
+                listener,
+                &security,
+                access,
+                node,
+                crate::grpc::OptionalApis::default(),
+                ApiLimits::default(),
+                std::future::pending(),
+            )
+            .await;
         });
         KillableServer { address, runtime }
     }

@@ -1,9 +1,8 @@
 //! Errors from typed commands and queries.
 
 use coracle_core::{Index, NodeId};
-use coracle_node::ExternalError;
 
-/// An error from a [`TypedHandle`](super::TypedHandle). The handle retries temporary failures, so it returns an error
+/// An error from a local or remote handle. The handle retries temporary failures, so it returns an error
 /// only if that is permanent or the timeout has expired.
 ///
 /// A command had no effect, unless the error is [`Unknown`](TypedError::Unknown) or [`Reply`](TypedError::Reply).
@@ -51,7 +50,7 @@ pub enum TypedError {
     /// The command took effect, but its reply could not be serialized or deserialized.
     #[error("the command took effect, but its reply is unavailable: {0}")]
     Reply(String),
-    /// The query panicked, or the [external state](super::TypedExternalState) failed it.
+    /// The query panicked, or the external state failed it.
     #[error("{0}")]
     Query(String),
     /// A subscription's next command is no longer available on this node.
@@ -65,13 +64,20 @@ pub enum TypedError {
     /// The node was shut down, or its storage has failed. Use another node.
     #[error("the node has stopped; Node::stopped returns the reason")]
     Stopped,
-    /// An operator has [skipped](super::Typed::skip_entry) the command.
+    /// An operator has [skipped](crate::Typed::skip_entry) the command.
     #[error("the command was skipped")]
     Skipped,
     /// The state machine has stopped the node for this reason, such as a panic or a command that it cannot decode.
     /// Use another node.
     #[error("the node has stopped: {0}")]
     Failed(String),
+    /// No node accepts a remote request: the nodes do not serve this state machine, or their release cannot decode the
+    /// request without changing its meaning.
+    #[error("request refused: {0}")]
+    Refused(String),
+    /// A remote client has no valid credentials, or its user may not send this request.
+    #[error("{0}")]
+    Denied(String),
 }
 
 impl TypedError {
@@ -85,8 +91,3 @@ impl TypedError {
         matches!(self, TypedError::Unknown(_))
     }
 }
-
-/// An error from [`TypedExternal::new`](super::TypedExternal::new).
-#[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub struct OpenError(pub ExternalError);

@@ -1,0 +1,275 @@
+//! Calls an application's typed state machine from a process outside its cluster.
+
+mod wire;
+
+use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use coracle_kv::{
+    Error, HandleOptions,
+    internal::{SessionHost, SessionPool, retry},
+    store::{IdempotencyKey, SessionId},
+};
+use coracle_typed::internal::Encoding;
+pub use coracle_typed::{Protocol, TypedError, internal::Consistency};
+use parking_lot::Mutex;
+use tonic::Response;
+
+use self::wire::{consistency_to_wire, key_to_wire, outcome_from_wire};
+use crate::{
+    Client,
+    connection::{
+        ClusterChannel, Endpoint,
+        failure::{Failure, RequestKind, RpcResult, is_unsupported},
+    },
+    pb::{self, typed_machine_client::TypedMachineClient},
+    routing::Target,
+};
+
+/// Support for Coracle's server. Not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::wire::{consistency_from_wire, key_from_wire, outcome_from_wire, outcome_to_wire};
+}
+
+/// Room in a message for everything except the command or query.
+const ENVELOPE_BYTES: usize = 256;
+/// Average number of refusals per node after which a request fails, even if some node has not answered.
+const REFUSALS_PER_NODE_MAX: usize = 3;
+
+/// A handle to a typed state machine in another process, with the same guarantees as a member's own handle. Cloning is
+/// cheap, and clones share their sessions, so keep one handle per process.
+///
+/// The nodes must serve the state machine with `Server::builder().typed::<M>()`. Here, `M` can be that type, or any
+/// [`Protocol`] with the same messages and versions.
+///
+/// ```no_run
+/// use coracle_client::{Client, ClientOptions, typed::{Protocol, RemoteHandle}};
+///
+/// struct Counter;
+///
+/// impl Protocol for Counter {
+///     type Command = u64;
+///     type Reply = u64;
+///     type Query = ();
+///     type Answer = u64;
+///
+///     fn required_version(_: &u64) -> u32 {
+///         1
+///     }
+/// }
+///
+/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = Client::connect(["127.0.0.1:9590"], ClientOptions::default()).await?;
+/// let counter = RemoteHandle::<Counter>::new(client, "counter");
+/// counter.propose(2).await?;
+/// println!("the total is {}", counter.query(()).await?);
+/// counter.close().await?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct RemoteHandle<M> {
+    machine: Arc<Machine>,
+    options: HandleOptions,
+    consistency: Consistency,
+    protocol: PhantomData<fn() -> M>,
+}
+
+/// State that a handle's clones share.
+struct Machine {
+    client: Client,
+    name: String,
+    sessions: SessionPool,
+}
+
+impl<M: Protocol> RemoteHandle<M> {
+    /// Creates a handle to the state machine that the nodes' builders name `name`. Its timeout is the client's
+    /// [deadline](crate::ClientOptions::deadline). The first command opens a session.
+    pub fn new(client: Client, name: impl Into<String>) -> RemoteHandle<M> {
+        let options = HandleOptions { deadline: client.inner.options.deadline, ..HandleOptions::default() };
+        let machine = Arc::new(Machine { client, name: name.into(), sessions: SessionPool::default() });
+        RemoteHandle { machine, options, consistency: Consistency::Linearizable, protocol: PhantomData }
+    }
+
+    /// Returns a handle whose queries have this consistency. The default is [`Consistency::Linearizable`].
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> RemoteHandle<M> {
+        RemoteHandle { consistency, ..self.clone() }
+    }
+
+    /// Returns a handle whose commands and queries time out after `timeout`, including all retries.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> RemoteHandle<M> {
+        RemoteHandle { options: HandleOptions { deadline: timeout, ..self.options.clone() }, ..self.clone() }
+    }
+
+    /// Replicates a command and returns its reply. The command takes effect exactly once, however often the handle has
+    /// to retry it, and on whichever nodes.
+    ///
+    /// That covers one call. A worker that restarts and repeats its work needs a request ID in the command.
+    ///
+    /// # Errors
+    /// Fails with [`TypedError::Unknown`] if an attempt may have succeeded, and with [`TypedError::Reply`] if the reply
+    /// exceeds the client's [message size](crate::ClientOptions::message_bytes_max). After any other error, the command
+    /// had no effect.
+    pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
+        let version = M::required_version(&command);
+        let encoded = Encoding::Lossless.encode_checked(&command);
+        async move {
+            let command = encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))?;
+            let reply = self.machine.propose(version, command.into(), &self.options).await.map_err(convert)?;
+            Encoding::Lossless.decode(&outcome_from_wire(reply)?).map_err(TypedError::Reply)
+        }
+    }
+
+    /// Answers a query. By default, the answer reflects every command that completed before the call.
+    ///
+    /// # Errors
+    /// Fails with [`TypedError::Unavailable`] if no node provides the handle's consistency before the timeout. Each
+    /// node has the client's [attempt timeout](crate::ClientOptions::attempt) to answer.
+    pub fn query(&self, query: M::Query) -> impl Future<Output = Result<M::Answer, TypedError>> + Send {
+        let mut payload = Vec::new();
+        let encoded = Encoding::Lossless.encode(&query, &mut payload);
+        async move {
+            encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
+            let response =
+                self.machine.query(payload.into(), self.consistency, &self.options).await.map_err(convert)?;
+            let decoded = Encoding::Lossless.decode::<(u64, M::Answer)>(&outcome_from_wire(response)?);
+            Ok(decoded.map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}")))?.1)
+        }
+    }
+
+    /// Lets the replicas discard the replies that they keep for retries. Call it before the process exits; otherwise,
+    /// they stay until newer sessions evict this handle's.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unavailable.
+    pub async fn close(self) -> Result<(), TypedError> {
+        self.machine.sessions.acknowledge(&*self.machine, &self.options).await.map_err(convert)
+    }
+}
+
+impl Machine {
+    async fn propose(&self, version: u32, command: Bytes, options: &HandleOptions) -> Result<pb::TypedResponse, Error> {
+        self.check_size(&command)?;
+        let attempt = |key| {
+            let request = pb::TypedProposeRequest {
+                state_machine: self.name.clone(),
+                idempotency_key: Some(key_to_wire(key)),
+                version,
+                command: command.clone(),
+            };
+            self.call(RequestKind::Idempotent, Target::Leader, request, |mut stub, request| async move {
+                stub.propose(request).await
+            })
+        };
+        self.sessions.send(self, options, attempt).await
+    }
+
+    async fn query(
+        &self,
+        query: Bytes,
+        consistency: Consistency,
+        options: &HandleOptions,
+    ) -> Result<pb::TypedResponse, Error> {
+        self.check_size(&query)?;
+        let at = Some(consistency_to_wire(consistency)?);
+        let request = pb::TypedQueryRequest { state_machine: self.name.clone(), at, query };
+        let target = match consistency {
+            Consistency::Linearizable | Consistency::Lease => Target::Leader,
+            Consistency::Bounded { .. } | Consistency::Stale => Target::Any,
+        };
+        let send = |mut stub: Stub, request| async move { stub.query(request).await };
+        retry(options, || self.call(RequestKind::Read, target.clone(), request.clone(), send)).await
+    }
+
+    fn check_size(&self, request: &[u8]) -> Result<(), Error> {
+        let max = self.client.inner.options.message_bytes_max.saturating_sub(ENVELOPE_BYTES) as u64;
+        let got = request.len() as u64;
+        if got <= max { Ok(()) } else { Err(Error::LimitExceeded { limit: "message_bytes_max".to_owned(), max, got }) }
+    }
+
+    /// Sends a request. During an upgrade, one node may accept what another refuses, so each gets a turn.
+    async fn call<R, T, F>(
+        &self,
+        kind: RequestKind,
+        target: Target,
+        request: R,
+        send: impl Fn(Stub, R) -> F + Send + Sync,
+    ) -> Result<T, Error>
+    where
+        R: Clone + Send + Sync,
+        F: Future<Output = RpcResult<Response<T>>> + Send,
+    {
+        let inner = &self.client.inner;
+        let refusals = &Mutex::new(Vec::new());
+        let attempt = |node: Arc<Endpoint>| {
+            let sending = send(node.typed_machine(), request.clone());
+            async move {
+                let status = match sending.await {
+                    Ok(response) => return Ok(response.into_inner()),
+                    Err(status) => status,
+                };
+                let why = match Failure::from_status(&status) {
+                    _ if is_unsupported(&status) => "the node's Coracle version has no remote handles".to_owned(),
+                    Failure::Error(Error::Unsupported(why)) => why,
+                    failure => return Err(failure),
+                };
+                let mut refusals = refusals.lock();
+                refusals.push(node.address.clone());
+                let known = inner.known();
+                // A node that is down never refuses.
+                let is_last = known.iter().all(|node| refusals.contains(&node.address))
+                    || refusals.len() >= REFUSALS_PER_NODE_MAX * known.len();
+                Err(Failure::Error(if is_last { Error::Unsupported(why) } else { Error::Unavailable(why) }))
+            }
+        };
+        inner.call(kind, target, attempt).await
+    }
+}
+
+type Stub = TypedMachineClient<ClusterChannel>;
+
+#[async_trait]
+impl SessionHost<Error> for Machine {
+    async fn open(&self) -> Result<SessionId, Error> {
+        let request = pb::TypedSessionRequest { state_machine: self.name.clone() };
+        let send = |mut stub: Stub, request| async move { stub.open_session(request).await };
+        // A surplus session does no harm, so an unknown outcome does not matter.
+        Ok(SessionId(self.call(RequestKind::Read, Target::Leader, request, send).await?.session))
+    }
+
+    async fn touch(&self, key: IdempotencyKey) -> Result<(), Error> {
+        let request =
+            pb::TypedTouchRequest { state_machine: self.name.clone(), idempotency_key: Some(key_to_wire(key)) };
+        let send = |mut stub: Stub, request| async move { stub.touch(request).await };
+        self.call(RequestKind::Read, Target::Leader, request, send).await.map(drop)
+    }
+}
+
+/// Converts the error with which the retries have ended.
+fn convert(error: Error) -> TypedError {
+    match error {
+        Error::Unknown(why) => TypedError::Unknown(why),
+        Error::SessionExpired(_) => TypedError::Unknown(error.to_string()),
+        Error::Unavailable(why) => TypedError::Unavailable(why),
+        Error::Unsupported(why) | Error::Protocol(why) => TypedError::Refused(why),
+        Error::Unauthenticated(_) | Error::PermissionDenied(_) => TypedError::Denied(error.to_string()),
+        Error::LimitExceeded { max, got, .. } => TypedError::TooLarge { max, got },
+        _ => TypedError::Unavailable(error.to_string()),
+    }
+}
+
+impl<M> Clone for RemoteHandle<M> {
+    fn clone(&self) -> RemoteHandle<M> {
+        RemoteHandle { machine: self.machine.clone(), options: self.options.clone(), ..*self }
+    }
+}
+
+impl<M> fmt::Debug for RemoteHandle<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Machine { name, client, .. } = &*self.machine;
+        f.debug_struct("RemoteHandle").field("name", name).field("client", client).finish_non_exhaustive()
+    }
+}

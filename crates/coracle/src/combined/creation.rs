@@ -1,0 +1,85 @@
+//! Creates the store once, through the main group's log (C38).
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use coracle_core::{ClusterId, MemberRole, Membership, NodeId, NodeRecord, Status};
+use coracle_node::{Node, WeakNode};
+use coracle_typed::{
+    internal::{Link, StoreRecord},
+    wire::Command,
+};
+use tokio::time::{sleep, timeout};
+
+use super::{FORMAT, POLL_INTERVAL, follow::is_settled, is_created};
+use crate::internal::probes;
+
+/// Proposal timeout. The task keeps the node alive in the meantime.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the store's first log entry once the main group has committed it, and works towards that meanwhile.
+pub(super) async fn first_entry(main: WeakNode, link: Arc<Link>) -> Bytes {
+    loop {
+        let record = link.status().borrow().store.clone();
+        match (record, main.upgrade()) {
+            (StoreRecord::Created(first), Some(main))
+                if probes::STORE_CREATED_AGAIN.is_on() && !lists(&first, &main) =>
+            {
+                return Membership::of_voters([main.id()]).encode();
+            }
+            (StoreRecord::Created(first), _) => return first,
+            (StoreRecord::Offered(offers), Some(main)) => propose_next(&main, &offers).await,
+            (StoreRecord::Offered(_), None) => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Records a store whose data is older than its record, as from `Groups` or a backup taken during the creation.
+pub(super) async fn record_existing(main: WeakNode, link: Arc<Link>) {
+    while !is_created(&link) {
+        let Some(main) = main.upgrade().filter(Node::is_running) else { return };
+        if can_propose(&main.raft_status()) {
+            let _ = timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(Command::CreateStore(&[]).encode())).await;
+        }
+        drop(main);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn can_propose(main: &Status) -> bool {
+    // A replica that is still replaying its log may be about to find the store there.
+    let is_current = main.leader.is_some() && main.applied_index >= main.commit_index;
+    is_current && main.format() >= FORMAT && main.membership.node(main.id).is_some()
+}
+
+fn lists(first: &Bytes, main: &Node) -> bool {
+    Membership::decode(first.clone()).is_ok_and(|first| first.node(main.id()).is_some())
+}
+
+/// Proposes this node's offer, or on the leader the store's creation once all voters have made theirs.
+async fn propose_next(main: &Node, offers: &BTreeSet<NodeId>) {
+    let status = main.raft_status();
+    if !can_propose(&status) {
+        return;
+    }
+    let command = if !offers.contains(&status.id) {
+        Command::OfferStore(status.id).encode()
+    } else if main.is_leader()
+        && is_settled(&status)
+        && status.membership.voters().all(|voter| offers.contains(&voter))
+        && let Ok(cluster) = getrandom::u64()
+    {
+        Command::CreateStore(&first_membership(&status, ClusterId(cluster.max(1))).encode()).encode()
+    } else {
+        return;
+    };
+    // The next round repeats a command that had no effect.
+    let _ = timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(command)).await;
+}
+
+fn first_membership(main: &Status, cluster: ClusterId) -> Membership {
+    let voters = main.membership.nodes.iter().filter(|node| node.role == MemberRole::Voter);
+    let voters = voters.map(|node| NodeRecord { metadata: Bytes::new(), ..node.clone() });
+    Membership::new(cluster, voters.collect()).with_format(main.format())
+}

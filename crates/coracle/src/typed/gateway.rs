@@ -1,0 +1,196 @@
+//! Executes remote clients' typed requests, one attempt each. A client's bytes never enter the log unchecked (C39).
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use coracle_level::{
+    Error, HandleOptions, Result,
+    auth::UserId,
+    internal::{AttemptError, Failure},
+    store::{IdempotencyKey, SessionId},
+};
+use coracle_node::Consistency;
+use coracle_typed::{
+    Protocol,
+    internal::{CHECKED_FORMAT, Encoding, reencode},
+    wire::{Command, Query, Response},
+};
+use tokio::time::timeout;
+
+use super::{
+    TypedClient, TypedError,
+    attempt::{FailedAttempt, UNCONFIRMED},
+    handle::{ANNOUNCEMENT_WAIT, encoded_answer, encoded_reply},
+};
+use crate::{Node, internal::probes};
+
+/// Timeout for the entries that precede a node's first command. The client retries.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request's final result, which every further attempt would repeat.
+type Outcome = std::result::Result<Bytes, TypedError>;
+
+/// The client behind a request.
+#[derive(Clone, Copy, Debug)]
+pub enum Author {
+    /// A trusted client in a cluster without users. Its sessions have no owner.
+    Anyone,
+    /// A user who may use any session.
+    Admin(UserId),
+    /// A user who may use only its own sessions.
+    User(UserId),
+}
+
+impl Author {
+    fn owner(self) -> Option<UserId> {
+        if let Author::Admin(user) | Author::User(user) = self { Some(user) } else { None }
+    }
+
+    fn restricted_to(self) -> Option<UserId> {
+        if let Author::User(user) = self { Some(user) } else { None }
+    }
+}
+
+/// A command as this node's own handle would have encoded it.
+#[derive(Debug)]
+pub struct CheckedCommand {
+    version: u32,
+    payload: Vec<u8>,
+}
+
+impl CheckedCommand {
+    /// Decodes a client's command.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if the command would not have the same meaning in this release as in the client's.
+    pub fn new<P: Protocol>(command: &[u8], claimed_version: u32) -> Result<(P::Command, CheckedCommand)> {
+        let (command, payload) = reencode::<P::Command>(command).map_err(|why| undecodable("command", &why))?;
+        let version =
+            if probes::CLAIMED_VERSION_TRUSTED.is_on() { claimed_version } else { P::required_version(&command) };
+        if version != claimed_version {
+            return Err(Error::Unsupported(format!(
+                "the command has version {claimed_version} in the client, but {version} on this node; implement command_version, so that unchanged commands keep their version"
+            )));
+        }
+        Ok((command, CheckedCommand { version, payload }))
+    }
+}
+
+/// A query as this node's own handle would have encoded it.
+#[derive(Debug)]
+pub struct CheckedQuery(Vec<u8>);
+
+impl CheckedQuery {
+    /// Decodes a client's query.
+    ///
+    /// # Errors
+    /// See [`CheckedCommand::new`].
+    pub fn new<P: Protocol>(query: &[u8]) -> Result<(P::Query, CheckedQuery)> {
+        let (query, payload) = reencode::<P::Query>(query).map_err(|why| undecodable("query", &why))?;
+        Ok((query, CheckedQuery(payload)))
+    }
+}
+
+fn undecodable(what: &str, why: &str) -> Error {
+    Error::Unsupported(format!("cannot deserialize the {what}: {why}; upgrade the nodes before their clients"))
+}
+
+/// A typed state machine's entry point for a server. Each method fails with the error for one attempt.
+#[derive(Clone)]
+pub struct Gateway(Arc<TypedClient>);
+
+#[expect(clippy::missing_errors_doc, reason = "the type's documentation covers all methods")]
+impl Gateway {
+    /// Fails if the node's state machine is not `P`.
+    pub fn new<P: Protocol>(node: &Node) -> std::result::Result<Gateway, TypedError> {
+        Ok(Gateway(node.typed::<P>()?.client))
+    }
+
+    /// Opens a session with this node's limits.
+    pub async fn open_session(&self, author: Author) -> Result<SessionId> {
+        self.prepare().await?;
+        let opened = self.0.node().propose_unchecked(Command::Open(self.0.limits).encode_for(author.owner())).await;
+        let reply = opened.map_err(|error| self.error(error.into()))?;
+        match Response::decode(&reply.data) {
+            Some(Response::Done(_)) => Ok(SessionId(reply.index.0)),
+            _ => Err(Error::Unsupported("users' sessions need a later cluster format".to_owned())),
+        }
+    }
+
+    /// Checks that a session is open, and raises its floor.
+    pub async fn touch(&self, author: Author, key: IdempotencyKey) -> Result<()> {
+        self.attempt(author, key, Command::Touch(key)).await.map(drop)
+    }
+
+    /// Proposes a command, and returns its encoded reply.
+    pub async fn propose(&self, author: Author, key: IdempotencyKey, command: CheckedCommand) -> Result<Outcome> {
+        let CheckedCommand { version, payload } = command;
+        self.prepare().await?;
+        if !self.0.link.has_reached(version) {
+            // The session would cache a rejection, although the last member may be about to announce the version.
+            let mut status = self.0.link.status();
+            let _ = timeout(ANNOUNCEMENT_WAIT, status.wait_for(|it| it.versions.accepted().0 >= version)).await;
+        }
+        let once = Some(key).filter(|_| !probes::REMOTE_RETRY_REPEATED.is_on());
+        let command = Command::Apply { once, version, encoding: Encoding::Lossless, payload: &payload };
+        let response = self.attempt(author, key, command).await?;
+        Ok(encoded_reply(version, &response).map(|reply| response.slice_ref(reply)))
+    }
+
+    /// Answers a query with the encoded pair of the applied index and the answer.
+    pub async fn query(&self, query: CheckedQuery, consistency: Consistency) -> Result<Outcome> {
+        if consistency == Consistency::Linearizable && self.0.link.initial().is_provisional() {
+            self.prepare().await?;
+        }
+        let response = match self.0.node().query(Query::Ask(&query.0).encode(), consistency).await {
+            Ok(reply) => reply.data,
+            Err(coracle_node::RequestError::Query(why)) => return Ok(Err(TypedError::Query(why))),
+            Err(error) => return Err(self.error(FailedAttempt::from(error).ignoring_effect())),
+        };
+        if Response::decode(&response) == Some(Response::Unconfirmed) {
+            return Err(Error::Unavailable(UNCONFIRMED.to_owned()));
+        }
+        Ok(encoded_answer(&response).map(|answer| response.slice_ref(answer)))
+    }
+
+    /// Checks the cluster format, and commits the entries that precede this node's first command.
+    async fn prepare(&self) -> Result<()> {
+        if self.0.is_prepared() && self.0.link.encoding() == Encoding::Lossless {
+            return Ok(());
+        }
+        let options = HandleOptions { deadline: PREPARE_TIMEOUT, ..HandleOptions::default() };
+        let failed = |error: TypedError| self.error(error.into());
+        if Box::pin(self.0.settle_encoding(&options)).await.map_err(failed)? == Encoding::Legacy {
+            let why = format!("remote requests need cluster format {CHECKED_FORMAT}; upgrade all members");
+            return Err(Error::Unsupported(why));
+        }
+        Box::pin(self.0.prepare(&options)).await.map_err(failed)
+    }
+
+    async fn attempt(&self, author: Author, key: IdempotencyKey, command: Command<'_>) -> Result<Bytes> {
+        if key.floor >= key.sequence {
+            return Err(Error::Protocol("invalid idempotency key: the floor must be below the sequence".to_owned()));
+        }
+        self.0.attempt(key, command.encode_for(author.restricted_to())).await.map_err(|attempt| {
+            if attempt.failure() == Failure::SessionExpired {
+                Error::SessionExpired(key.session)
+            } else {
+                self.error(attempt)
+            }
+        })
+    }
+
+    fn error(&self, attempt: FailedAttempt) -> Error {
+        match (attempt.failure(), self.0.error(attempt)) {
+            (Failure::Temporary(retry_after), _) if !retry_after.is_zero() => Error::Busy { retry_after },
+            (_, TypedError::Unknown(why)) => Error::Unknown(why),
+            (_, TypedError::Unavailable(why)) => Error::Unavailable(why),
+            (_, TypedError::TooLarge { max, got }) => {
+                Error::LimitExceeded { limit: "command_bytes_max".to_owned(), max, got }
+            }
+            // Another node may be running.
+            (_, error @ (TypedError::Stopped | TypedError::Failed(_))) => Error::Unavailable(error.to_string()),
+            (_, error) => Error::Unsupported(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! Remote handles to a typed state machine.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle::{
+    Consistency, Node,
+    client::{
+        Client, ClientOptions, Credentials,
+        pb::{self, typed_machine_client::TypedMachineClient},
+        status::to_error,
+    },
+    level::{
+        Error,
+        auth::{UserChange, UserCommand, UserRole},
+    },
+    testing::TestCluster,
+    typed::{ApplyContext, Protocol, RemoteHandle, Typed, TypedError, TypedMachine},
+};
+use serde::{Deserialize, Serialize};
+use tonic::{Request, transport::Channel};
+
+use crate::{Builder, Port, Server, TypedAccess, auth::secret::hash_token};
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Counter(u64);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Command {
+    Add {
+        amount: u64,
+    },
+    /// Replies with this many bytes.
+    Echo(usize),
+    Fragile(#[serde(deserialize_with = "panic")] ()),
+}
+
+fn panic<'de, D: serde::Deserializer<'de>>(_: D) -> Result<(), D::Error> {
+    panic!("the application's decoder is faulty")
+}
+
+impl TypedMachine for Counter {
+    type Command = Command;
+    type Reply = String;
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, command: Command, _: &mut ApplyContext) -> String {
+        self.0 += if let Command::Add { amount } = command { amount } else { 0 };
+        if let Command::Echo(len) = command { "x".repeat(len) } else { self.0.to_string() }
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
+/// A client's idea of the counter: it sends any JSON value, and claims this version.
+struct Other<const VERSION: u32>;
+
+impl<const VERSION: u32> Protocol for Other<VERSION> {
+    type Command = serde_json::Value;
+    type Reply = String;
+    type Query = serde_json::Value;
+    type Answer = u64;
+
+    fn required_version(_: &serde_json::Value) -> u32 {
+        VERSION
+    }
+}
+
+pub(super) const ADD: Command = Command::Add { amount: 1 };
+
+pub(super) fn typed(_: usize, builder: coracle::Builder) -> coracle::Builder {
+    builder.state_machine(Typed::new(Counter::default())).state_machine_name("counter")
+}
+
+pub(super) fn combined(index: usize, builder: coracle::Builder) -> coracle::Builder {
+    typed(index, builder).key_value_store(true)
+}
+
+pub(super) fn grpc() -> Builder {
+    Server::builder().grpc("127.0.0.1:0")
+}
+
+pub(super) async fn serve_all(cluster: &TestCluster, builder: impl Fn(usize) -> Builder) -> Vec<Server> {
+    let mut servers = Vec::new();
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        servers.push(builder(index).serve(node).await.unwrap());
+    }
+    servers
+}
+
+pub(super) fn connect(servers: &[Server], options: ClientOptions) -> Client {
+    let endpoints = servers.iter().map(|server| server.address(Port::Grpc).unwrap().to_string());
+    Client::connect_lazy(endpoints, options).unwrap()
+}
+
+pub(super) fn patient() -> ClientOptions {
+    ClientOptions::default().with_deadline(Duration::from_secs(60))
+}
+
+pub(super) fn counter<M: Protocol>(servers: &[Server], options: ClientOptions) -> RemoteHandle<M> {
+    RemoteHandle::new(connect(servers, options), "counter")
+}
+
+/// Adds a user whose token is its name.
+pub(super) async fn add_user(node: &Node, name: &str, role: UserRole) {
+    let change = UserChange { roles: Some(vec![role]), token: Some(hash_token(name)), ..UserChange::default() };
+    let users = node.kv().users().unwrap();
+    // A user command has no session, and a new store's leadership may still move.
+    while let Err(error) = users.administer(UserCommand::Set { name: name.to_owned(), change: change.clone() }).await {
+        assert!(error.has_unknown_outcome(), "{error}");
+    }
+}
+
+pub(super) fn as_user(name: &str) -> ClientOptions {
+    patient().with_credentials(Credentials::Token(name.to_owned()))
+}
+
+/// A client that chooses its own sessions.
+struct Raw(TypedMachineClient<Channel>, &'static str);
+
+impl Raw {
+    async fn connect(server: &Server, user: &'static str) -> Raw {
+        let address = format!("http://{}", server.address(Port::Grpc).unwrap());
+        Raw(TypedMachineClient::connect(address).await.unwrap(), user)
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert("authorization", format!("Bearer {}", self.1).parse().unwrap());
+        request
+    }
+
+    async fn open(&mut self) -> u64 {
+        let request = self.request(pb::TypedSessionRequest { state_machine: "counter".to_owned() });
+        self.0.open_session(request).await.unwrap().into_inner().session
+    }
+
+    async fn send(&mut self, session: u64, command: &'static [u8]) -> Result<(), Option<Error>> {
+        let request = self.request(pb::TypedProposeRequest {
+            state_machine: "counter".to_owned(),
+            idempotency_key: Some(pb::IdempotencyKey { session, sequence: 1, floor: 0 }),
+            version: 1,
+            command: Bytes::from_static(command),
+        });
+        self.0.propose(request).await.map(drop).map_err(|status| to_error(&status))
+    }
+}
+
+const ENCODED_ADD: &[u8] = b"\x81\xa3Add\x81\xa6amount\x01";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_commands_take_effect_once_although_the_leader_crashes() {
+    let cluster = TestCluster::start_with(3, typed).await;
+    let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
+    let handle = counter::<Counter>(&servers, patient());
+    let work = |_| {
+        let handle = handle.clone();
+        tokio::spawn(async move {
+            for _ in 0..25 {
+                handle.propose(ADD).await.unwrap();
+            }
+        })
+    };
+    let workers = [(); 8].map(work);
+    let stale = handle.with_consistency(Consistency::Stale);
+    cluster.wait_until("some commands", async || stale.query(()).await.unwrap() >= 20).await;
+    cluster.crash(cluster.leader().await).await;
+    for worker in workers {
+        worker.await.unwrap();
+    }
+    assert_eq!(handle.query(()).await, Ok(200));
+    handle.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_request_that_would_change_its_meaning_appends_nothing() {
+    let cluster = TestCluster::start_with(1, typed).await;
+    let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
+    let same = counter::<Other<1>>(&servers, patient());
+    let add = serde_json::json!({ "Add": { "amount": 1 } });
+    assert_eq!(same.propose(add.clone()).await.unwrap(), "1");
+    let mut raw = Raw::connect(&servers[0], "").await;
+    let session = raw.open().await;
+    let mut commands = cluster.node(0).subscribe(cluster.node(0).read_barrier().await.unwrap().next());
+
+    for (command, reason) in [
+        (serde_json::json!({ "Add": { "amount": 1, "note": "new" } }), "unknown field \"note\""),
+        (serde_json::json!({ "Add": { "count": 1 } }), "amount"),
+        (serde_json::json!("Reset"), "Reset"),
+        (serde_json::json!({ "Fragile": null }), "panicked"),
+    ] {
+        let refused = same.propose(command).await;
+        assert!(matches!(&refused, Err(TypedError::Refused(why)) if why.contains(reason)), "{refused:?}");
+    }
+    assert!(matches!(raw.send(session, b"\xc1T\x01\0\0\0\x01\0\0\0\x01").await, Err(Some(Error::Unsupported(_)))));
+    assert!(matches!(same.query(7.into()).await, Err(TypedError::Refused(_))));
+    let misnamed = RemoteHandle::<Counter>::new(connect(&servers, patient()), "seats").propose(ADD).await;
+    assert!(matches!(&misnamed, Err(TypedError::Refused(why)) if why.contains("seats")), "{misnamed:?}");
+
+    // A wider integer than this release would write.
+    raw.send(session, b"\x81\xa3Add\x81\xa6amount\xcd\x00\x01").await.unwrap();
+    assert!(commands.next().await.unwrap().unwrap().data.ends_with(ENCODED_ADD));
+    let newer = counter::<Other<2>>(&servers, patient()).propose(add).await;
+    assert!(matches!(&newer, Err(TypedError::Refused(why)) if why.contains("version 2")), "{newer:?}");
+    assert_eq!(same.query(serde_json::Value::Null).await, Ok(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_after_an_unknown_outcome() {
+    let cluster = TestCluster::start_with(3, typed).await;
+    let accepting = cluster.follower().await;
+    let builder = |index| if index == accepting { grpc().typed::<Counter>() } else { grpc() };
+    let mut servers = serve_all(&cluster, builder).await;
+    let handle = counter::<Counter>(&servers, patient());
+    assert_eq!(handle.propose(ADD).await.unwrap(), "1");
+
+    (0..3).for_each(|index| cluster.stall_disk(index));
+    let last_index = || cluster.nodes().iter().map(|node| node.raft_status().last_index).max();
+    let before = last_index();
+    let handle = handle.with_timeout(Duration::from_secs(10));
+    let (outcome, ()) = tokio::join!(handle.propose(ADD), async {
+        cluster.wait_until("the command to be appended", async || last_index() > before).await;
+        drop(servers.remove(accepting));
+        cluster.heal();
+    });
+    assert!(matches!(outcome, Err(TypedError::Unknown(_))), "{outcome:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c34_large_reply_is_fetched_and_an_oversized_one_reports_its_effect() {
+    let cluster = TestCluster::start_with(1, typed).await;
+    let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
+    let mut options = patient();
+    options.message_bytes_max = 3 << 20;
+    let handle = counter::<Counter>(&servers, options.clone());
+    assert_eq!(handle.propose(Command::Echo(2 << 20)).await.unwrap().len(), 2 << 20);
+    assert!(matches!(handle.propose(Command::Echo(3 << 20)).await, Err(TypedError::Reply(_))));
+    let large = counter::<Other<1>>(&servers, options).propose("x".repeat(3 << 20).into()).await;
+    assert!(matches!(large, Err(TypedError::TooLarge { .. })), "{large:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_users_send_only_what_the_application_allows_and_use_only_their_own_sessions() {
+    let cluster = TestCluster::start_with(1, combined).await;
+    add_user(&cluster.node(0), "root", UserRole::Admin).await;
+    add_user(&cluster.node(0), "ada", UserRole::Backup).await;
+    add_user(&cluster.node(0), "bob", UserRole::Backup).await;
+    let small = |_: &str, command: &Command| matches!(command, Command::Add { amount: 1 });
+    let builder =
+        |_| grpc().typed_with(TypedAccess::<Counter>::default().commands(small).queries(|user, ()| user == "ada"));
+    let servers = serve_all(&cluster, builder).await;
+    let handle = |options| counter::<Counter>(&servers, options);
+    let is_denied = |error: Option<TypedError>| matches!(error, Some(TypedError::Denied(_)));
+    assert!(is_denied(handle(patient()).propose(ADD).await.err()));
+    assert!(is_denied(handle(as_user("ada")).propose(Command::Add { amount: 2 }).await.err()));
+    assert!(is_denied(handle(as_user("bob")).query(()).await.err()));
+    handle(as_user("root")).propose(Command::Add { amount: 10 }).await.unwrap();
+    assert_eq!(handle(as_user("ada")).query(()).await, Ok(10));
+
+    let session = Raw::connect(&servers[0], "ada").await.open().await;
+    drop(servers);
+    cluster.node(0).snapshot().await.unwrap();
+    cluster.restart(0).await;
+    cluster.converge().await;
+    let servers = serve_all(&cluster, builder).await;
+    let stolen = Raw::connect(&servers[0], "bob").await.send(session, ENCODED_ADD).await;
+    assert!(matches!(stolen, Err(Some(Error::SessionExpired(_)))), "{stolen:?}");
+    for user in ["ada", "ada", "root"] {
+        Raw::connect(&servers[0], user).await.send(session, ENCODED_ADD).await.unwrap();
+    }
+    assert_eq!(cluster.node(0).typed::<Counter>().unwrap().query(()).await, Ok(11));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_refuses_another_or_an_unnamed_state_machine() {
+    let named = TestCluster::start_with(1, typed).await;
+    assert!(matches!(grpc().typed::<Other<1>>().serve(&named.node(0)).await, Err(crate::Error::Typed(_))));
+    let unnamed = TestCluster::start_with(1, |_, builder| builder.state_machine(Typed::new(Counter(0)))).await;
+    assert!(matches!(grpc().typed::<Counter>().serve(&unnamed.node(0)).await, Err(crate::Error::UnnamedMachine)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_user_who_may_send_no_command_opens_no_session() {
+    let cluster = TestCluster::start_with(1, combined).await;
+    add_user(&cluster.node(0), "ada", UserRole::Admin).await;
+    add_user(&cluster.node(0), "bob", UserRole::Backup).await;
+    let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
+    let mut raw = Raw::connect(&servers[0], "bob").await;
+    let request = raw.request(pb::TypedSessionRequest { state_machine: "counter".to_owned() });
+    assert!(matches!(to_error(&raw.0.open_session(request).await.unwrap_err()), Some(Error::PermissionDenied(_))));
+}
