@@ -1,7 +1,9 @@
 //! The seeds in which to look for each deliberate bug.
 
+use coracle::internal::probes as toolkit;
 use coracle_etcd::internal::probes as etcd;
 use coracle_level::internal::probes as level;
+use coracle_node::internal::probes as node;
 use coracle_redis::internal::probes as redis;
 use coracle_replica::internal::probes as replica;
 use coracle_service_base::internal::probes as service;
@@ -11,7 +13,7 @@ use coracle_storage_redb::internal::probes as redb;
 
 use crate::{
     faults::Fault,
-    shape::{Profile, Shape, millis},
+    shape::{Profile, Shape, Store, millis},
     workloads::Name,
 };
 
@@ -63,6 +65,12 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         redb::VALUE_LOG_NOT_SYNCED | redb::JOURNAL_LOSES_DELETIONS => reopens_values,
         log::LOG_NOT_SYNCED | log::SEGMENT_NAME_NOT_SYNCED => loses_writes,
         replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT => shape.is_steady,
+        toolkit::CLAIMED_VERSION_TRUSTED => runs(Name::Service),
+        toolkit::REMOTE_RETRY_REPEATED => loses_responses && runs(Name::Service),
+        toolkit::STORE_CREATED_AGAIN => {
+            (has(Fault::Replace) || shape.store(shape.fragile) == Store::Memory) && runs(Name::Service)
+        }
+        node::LEADER_TASK_STARTS_EARLY => (restarts_all || has(Fault::Kill)) && runs(Name::Service),
         _ => true,
     }
 }

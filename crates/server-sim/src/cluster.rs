@@ -15,10 +15,12 @@ use crate::{
     restore,
     shape::{IN_APPLICATION, Shape, Store, millis, pick},
     trace::{count, note},
+    workloads::Name,
 };
 
 const PEER_PORT: u16 = 9490;
 const APPLICATION_PEER_PORT: u16 = 9890;
+const SERVICE_PEER_PORT: u16 = 9390;
 /// Time that a node may take to shut down. Its Redis port drains for up to 20 s, on a clock that may be slow.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -84,7 +86,15 @@ impl Cluster {
     }
 
     pub(crate) fn application_listeners(&self) -> BTreeMap<Host, Listener> {
-        let beside = |node| Listener { port: APPLICATION_PEER_PORT, is_grpc_at_first: false, ..node };
+        self.listeners_on(APPLICATION_PEER_PORT)
+    }
+
+    pub(crate) fn service_listeners(&self) -> BTreeMap<Host, Listener> {
+        self.listeners_on(SERVICE_PEER_PORT)
+    }
+
+    fn listeners_on(&self, port: u16) -> BTreeMap<Host, Listener> {
+        let beside = |node| Listener { port, is_grpc_at_first: false, ..node };
         self.listeners().into_iter().map(|(host, node)| (host, beside(node))).collect()
     }
 
@@ -175,7 +185,7 @@ impl Cluster {
     /// Destroys all disks, restores a backup on one machine, and lets the others join. No application runs afterwards.
     pub(crate) fn restore(&mut self, backup: &Bytes) -> Result<()> {
         let hosts = 1..=self.shape.nodes;
-        self.shape.workloads.retain(|name| !IN_APPLICATION.contains(name));
+        self.shape.workloads.retain(|name| !IN_APPLICATION.contains(name) && *name != Name::Service);
         for host in hosts.clone() {
             self.kill(host);
             let mode = self.joining_mode();
@@ -299,6 +309,7 @@ impl Cluster {
             mode: self.machine(host).mode,
             addresses: Addresses::of(host, &self.listeners()),
             application_addresses: Addresses::of(host, &self.application_listeners()),
+            service_addresses: Addresses::of(host, &self.service_listeners()),
             is_embedded,
         };
         let control = Arc::<Control>::default();

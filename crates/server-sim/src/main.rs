@@ -20,6 +20,7 @@ cfg_if::cfg_if! {
         mod probes;
         mod restore;
         mod run;
+        mod service;
         mod shape;
         mod swaps;
         mod trace;

@@ -21,6 +21,7 @@ use crate::{
     application,
     faults::Fault,
     os::{self, Host},
+    service,
     shape::Shape,
 };
 
@@ -56,6 +57,7 @@ pub(crate) struct Arguments {
     pub(crate) mode: StartMode,
     pub(crate) addresses: Addresses,
     pub(crate) application_addresses: Addresses,
+    pub(crate) service_addresses: Addresses,
     /// Whether the node has a runtime of its own, as in an application, instead of the server's.
     pub(crate) is_embedded: bool,
 }
@@ -95,7 +97,12 @@ async fn run(arguments: &Arguments, control: &Control) -> Result<()> {
         let runtime = runtime::Handle::current();
         thread::spawn(move || os::without_preemption(|| relieve_workers(&runtime)));
     }
-    let server = serve(arguments, control);
+    let server = async {
+        tokio::select! {
+            result = serve(arguments, control) => result,
+            result = Box::pin(service::run(arguments)), if arguments.shape.has_service() => result,
+        }
+    };
     if arguments.shape.has_application() { application::run_beside(arguments, server).await } else { server.await }
 }
 

@@ -120,6 +120,8 @@ pub(crate) struct Shape {
     pub(crate) starts_restored: bool,
     /// Whether the application migrates its typed state without waiting for a new command.
     pub(crate) migrates_early: bool,
+    /// Whether the service keeps its typed state in a file of its own.
+    pub(crate) has_external_state: bool,
     pub(crate) faults: Vec<Fault>,
     pub(crate) workloads: Vec<Name>,
 }
@@ -182,6 +184,7 @@ impl Shape {
             other_stores: BTreeMap::new(),
             starts_restored: false,
             migrates_early: rng.bool(),
+            has_external_state: seed.is_multiple_of(2),
             faults: Vec::new(),
             workloads: Vec::new(),
         };
@@ -202,7 +205,8 @@ impl Shape {
         let faults = faults::choose(&shape, rng);
         let may_upgrade = shape.workloads.contains(&Name::Collections);
         let first_format = may_upgrade.then(|| pick(rng, &[None, Some(3), Some(3), Some(9)])).flatten();
-        let starts_restored = profile == Profile::Usual && !shape.has_application() && rng.u8(..8) == 0;
+        let starts_restored =
+            profile == Profile::Usual && !shape.has_application() && !shape.has_service() && rng.u8(..8) == 0;
         let shape = Shape { first_format, faults, starts_restored, ..shape };
         let shape = Shape { other_stores: shape.choose_stores(rng), ..shape };
         if profile == Profile::Usual && rng.bool() { shape.with_preemption(rng) } else { shape }
@@ -338,6 +342,10 @@ impl Shape {
 
     pub(crate) fn has_journal(&self) -> bool {
         self.workloads.contains(&Name::Journal)
+    }
+
+    pub(crate) fn has_service(&self) -> bool {
+        self.workloads.contains(&Name::Service)
     }
 
     pub(crate) fn has_scarce_disks(&self) -> bool {

@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use coracle::{Node, client::pb::Member};
+use coracle::{
+    Node,
+    client::pb::{Member, StatusResponse},
+};
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +25,7 @@ use crate::{
     probes::Probes,
     shape::{Store, millis, pick, up_to},
     trace::{count, note, violation},
+    workloads::service,
 };
 
 /// Longer than the silence after which a member may be replaced.
@@ -196,9 +200,10 @@ fn check_records(cluster: &Cluster, clients: &Clients) -> Result<()> {
     for host in 1..=clients.shape.nodes {
         let view = views.iter().find(|view| view.endpoint == grpc_address(host).to_string());
         let status = view.and_then(|view| view.status.clone().ok()).unwrap_or_default();
-        let record =
-            |it: Member| Record { is_own: it.node_id == status.node_id, role: it.role, addresses: it.addresses };
-        check_group(host, status.members.iter().cloned().map(record).collect(), &cluster.listeners())?;
+        check_group(host, records(status), &cluster.listeners())?;
+        if clients.shape.has_service() {
+            check_group(host, records(service::complete_status(clients, host)?), &cluster.service_listeners())?;
+        }
         if clients.shape.has_application() {
             for group in application::send::<Vec<Vec<Record>>>(clients, host, &Call::Records)? {
                 check_group(host, group, &cluster.application_listeners())?;
@@ -206,6 +211,11 @@ fn check_records(cluster: &Cluster, clients: &Clients) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn records(status: StatusResponse) -> Vec<Record> {
+    let record = |it: Member| Record { is_own: it.node_id == status.node_id, role: it.role, addresses: it.addresses };
+    status.members.into_iter().map(record).collect()
 }
 
 fn check_group(host: Host, records: Vec<Record>, listeners: &BTreeMap<Host, Listener>) -> Result<()> {

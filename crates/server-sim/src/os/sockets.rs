@@ -90,6 +90,10 @@ impl Sockets {
         self.listeners.get(&to).ok_or(Errno::CONNREFUSED)?;
         let socket = self.socket(fd)?;
         socket.peer = Some(to);
+        if to.ip().is_loopback() {
+            // A loopback address is a tunnel to the host with that last byte.
+            socket.local.set_ip(Ipv4Addr::new(127, 0, 0, socket.local.ip().octets()[3]));
+        }
         Ok(Dial { stream: socket.far.take().ok_or(Errno::ISCONN)?, from: socket.local, to })
     }
 

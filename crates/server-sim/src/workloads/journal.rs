@@ -1,37 +1,25 @@
 //! A typed state machine applies each command once and in one order, through a rolling upgrade, a rollback, replaced
 //! members and restores. A new command takes effect only once every host has the new release.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    thread::sleep,
-};
+use std::{collections::BTreeSet, thread::sleep};
 
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 
-use super::{Client, Workload};
+use super::{
+    Client, Workload,
+    lines::{NEW, Seen},
+};
 use crate::{
     application::{
         self, Call,
         journal::{Command, GROUP, Line, Request, UPGRADED},
     },
-    clients::{Clients, Failure, Outcome, eventually},
+    clients::{Clients, Outcome, eventually},
     os::{self, Host},
     shape::up_to,
     trace::{count, note, violation},
 };
-
-/// Starts the text of each command that needs the second release.
-const NEW: &str = "new";
-
-/// Everything that clients have seen.
-#[derive(Default)]
-struct Seen {
-    texts: BTreeMap<usize, String>,
-    positions: BTreeMap<String, usize>,
-    acknowledged: BTreeSet<String>,
-    rejected: BTreeSet<String>,
-}
 
 pub(super) struct Journal(Mutex<Seen>);
 
@@ -64,10 +52,7 @@ impl Workload for Journal {
         // A restore reads the identity file again, which a fault may have damaged on the fragile node.
         let intact = clients.shape.fragile % clients.shape.nodes + 1;
         eventually("the journal is restored", || Ok(self.send(clients, intact, &restore())?));
-        let seen = self.0.lock();
-        if let Some(text) = seen.rejected.iter().find(|text| seen.positions.contains_key(*text)) {
-            violation(format_args!("{text} was rejected, but has been applied"));
-        }
+        self.0.lock().check_rejections();
     }
 }
 
@@ -143,18 +128,13 @@ impl Journal {
 
     /// Sends a request, and compares its response with all earlier ones.
     fn send(&self, clients: &Clients, host: Host, request: &Request) -> Outcome<Vec<Line>> {
-        let len_before = self.0.lock().texts.last_key_value().map_or(0, |(position, _)| position + 1);
+        let len_before = self.0.lock().len();
         let response: Outcome<Vec<Line>> = application::send(clients, host, &Call::Journal(request.clone()));
         note(format_args!("journal at n{host}: {request:?}: {:?}", response.as_ref().map(|lines| lines.last())));
         let seen = &mut *self.0.lock();
         let is_possible = match (request, &response) {
-            (Request::Propose(command) | Request::ProposeAtMostOnce(command), Ok(lines)) => {
-                seen.acknowledged.insert(command.text().clone());
-                let is_own = |(position, text): &Line| *position >= len_before && text == command.text();
-                matches!(command, Command::AppendLater(_)) || lines.first().is_some_and(is_own)
-            }
-            (Request::Propose(command) | Request::ProposeAtMostOnce(command), Err(Failure::Rejected(_))) => {
-                seen.rejected.insert(command.text().clone())
+            (Request::Propose(command) | Request::ProposeAtMostOnce(command), _) => {
+                seen.add_outcome(command, &response, len_before)
             }
             (Request::Read | Request::Restore(_), Ok(lines)) => lines.len() >= len_before,
             _ => true,
@@ -165,19 +145,5 @@ impl Journal {
         let is_upgraded = UPGRADED.lock().len() == usize::from(clients.shape.nodes);
         response.iter().flatten().for_each(|line| seen.add(line, is_upgraded));
         response.inspect(|_| count("journal responses checked"))
-    }
-}
-
-impl Seen {
-    fn add(&mut self, (position, text): &Line, is_upgraded: bool) {
-        if let Some(other) = self.texts.insert(*position, text.clone()).filter(|other| other != text) {
-            violation(format_args!("both {other} and {text} are at position {position}"));
-        }
-        if let Some(other) = self.positions.insert(text.clone(), *position).filter(|other| other != position) {
-            violation(format_args!("{text} was applied twice, at positions {other} and {position}"));
-        }
-        if text.starts_with(NEW) && !is_upgraded {
-            violation(format_args!("{text} was applied before all hosts were upgraded"));
-        }
     }
 }

@@ -10,6 +10,7 @@ mod expiry;
 pub(crate) mod history;
 mod journal;
 mod ledgers;
+mod lines;
 mod locks;
 mod messages;
 mod monitor;
@@ -18,6 +19,7 @@ mod ranges;
 mod reads;
 pub(crate) mod restores;
 mod revocation;
+pub(crate) mod service;
 mod space;
 mod tables;
 mod values;
@@ -85,6 +87,7 @@ pub(crate) enum Name {
     Collections,
     Journal,
     Restores,
+    Service,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -101,14 +104,14 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
-        Ledgers | Journal if !shape.has_small_limits || shape.has_scarce_disks() => false,
+        Ledgers | Journal | Service if !shape.has_small_limits || shape.has_scarce_disks() => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
         Ballast => shape.profile == Profile::TinyDisks,
         Ledgers if shape.replaces_wiped() => rng.u8(..3) == 0,
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
         // They start more nodes.
-        Journal | Restores => rng.u8(..150) < percent,
+        Journal | Restores | Service => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         // These notice races, which need many seeds.
         History => rng.u8(..100) < 70 || main == History,
@@ -157,6 +160,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Collections => Box::<collections::Collections>::default(),
         Name::Journal => Box::new(journal::Journal::open(clients)),
         Name::Restores => Box::new(restores::Restores),
+        Name::Service => Box::new(service::Service::open(clients, rng)),
         Name::Space => Box::new(space::Space),
     })
 }

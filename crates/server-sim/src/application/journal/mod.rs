@@ -14,10 +14,9 @@ use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 
-use self::releases::{Entry, FirstJournal, SecondJournal};
 pub(crate) use self::{
-    releases::{Command, Line},
-    requests::Request,
+    releases::{Command, Entry, FirstJournal, Line, SecondJournal},
+    requests::{Request, convert, lines},
 };
 use super::{Application, Call, PEER_TIMEOUT, call};
 use crate::{clients::Outcome, os::Host, shape::millis, trace::count};
@@ -29,7 +28,7 @@ pub(crate) const GROUP: u64 = 10;
 pub(crate) static UPGRADED: Mutex<BTreeSet<Host>> = Mutex::new(BTreeSet::new());
 
 /// Either release's state machine.
-trait Journal:
+pub(crate) trait Journal:
     TypedMachine<Reply = Option<Line>, Query = (), Answer = Vec<Entry>> + Default + Serialize + DeserializeOwned
 {
 }

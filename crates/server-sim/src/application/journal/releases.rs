@@ -48,12 +48,12 @@ impl Book {
 }
 
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct FirstJournal {
+pub(crate) struct FirstJournal {
     book: Book,
 }
 
 #[derive(Deserialize, Serialize)]
-pub(super) enum FirstCommand {
+pub(crate) enum FirstCommand {
     Append(String),
     AppendLater(String),
 }
@@ -81,7 +81,7 @@ impl TypedMachine for FirstJournal {
 }
 
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct SecondJournal {
+pub(crate) struct SecondJournal {
     book: Book,
     /// The number of entries, once the state has been migrated.
     #[serde(default)]

@@ -58,12 +58,12 @@ impl From<TypedError> for Failure {
 }
 
 /// Converts a command to a release's own type.
-fn convert<J: Journal>(command: &Command) -> Outcome<J::Command> {
+pub(crate) fn convert<J: Journal>(command: &Command) -> Outcome<J::Command> {
     let converted = serde_json::to_value(command).and_then(serde_json::from_value);
     converted.map_err(|_| Failure::Rejected(format!("version {} has no such command", J::VERSION)))
 }
 
-fn lines(entries: Vec<Entry>) -> Vec<Line> {
+pub(crate) fn lines(entries: Vec<Entry>) -> Vec<Line> {
     entries.into_iter().map(|entry| entry.text).enumerate().collect()
 }
 

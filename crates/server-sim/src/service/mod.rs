@@ -1,0 +1,186 @@
+//! A service with a typed journal and the key-value store in one node, as the guide to services describes.
+//!
+//! It runs in a node's process, with its own storage and ports. Its second release adds the store.
+
+mod external;
+pub(crate) mod leading;
+
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    net::{Ipv4Addr, SocketAddrV4},
+    path::Path,
+};
+
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use coracle::{
+    BuildError, Builder, JoinRefusal, Node, Recovery, StartError, StopReason, StoreOptions,
+    client::{Client, ClientOptions, Credentials},
+    level::store::{Limits, SessionLimits},
+    typed::{Protocol, Typed, TypedExternal},
+};
+use coracle_service::{Server, TypedAccess};
+use parking_lot::Mutex;
+use tokio::{runtime::Handle, time::sleep};
+
+use self::external::StoredJournal;
+use crate::{
+    application::journal::{Entry, FirstJournal, Journal, SecondJournal},
+    clients::{ADMIN, APPLICATION, User},
+    node::{Arguments, StartMode},
+    os::Host,
+    shape::{Store, millis},
+    trace::{count, note},
+};
+
+/// The state machine's name.
+pub(crate) const NAME: &str = "journal";
+/// So few that workers evict each other's sessions.
+const SESSIONS_MAX: u32 = 6;
+
+/// The installation on a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Release {
+    #[default]
+    First,
+    Second,
+    /// The second release, on a restored copy of this backup.
+    Restored(Bytes),
+    Uninstalled,
+}
+
+/// Each host's release. A running service restarts when its own changes.
+static INSTALLED: Mutex<BTreeMap<Host, Release>> = Mutex::new(BTreeMap::new());
+
+pub(crate) fn install(host: Host, release: Release) {
+    INSTALLED.lock().insert(host, release);
+}
+
+pub(crate) fn installed(host: Host) -> Release {
+    INSTALLED.lock().get(&host).cloned().unwrap_or_default()
+}
+
+/// Returns the address for clients. It is a tunnel, because a cluster without users would ask for certificates.
+pub(crate) fn address(host: Host) -> SocketAddrV4 {
+    SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, host), 9990)
+}
+
+/// Returns a client that starts with these hosts. It must be called inside a runtime.
+pub(crate) fn client(user: Option<User>, hosts: impl Iterator<Item = Host>, mut options: ClientOptions) -> Client {
+    options.credentials = user.map(|user| Credentials::Token(user.secret()));
+    Client::connect_lazy(hosts.map(|host| address(host).to_string()), options).expect("valid endpoints")
+}
+
+/// Runs the installed release. Returns only if it fails.
+pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
+    let host = arguments.host;
+    if arguments.mode != StartMode::Bootstrap && installed(host) == Release::First {
+        // The others may complete the upgrade while this host is not a member.
+        install(host, Release::Second);
+    }
+    loop {
+        let release = installed(host);
+        let service = Service { arguments, release: &release };
+        match release {
+            Release::First => service.run::<FirstJournal>().await?,
+            Release::Second | Release::Restored(_) => service.run::<SecondJournal>().await?,
+            Release::Uninstalled => pending().await,
+        }
+    }
+}
+
+/// One run of one release.
+struct Service<'a> {
+    arguments: &'a Arguments,
+    release: &'a Release,
+}
+
+impl Service<'_> {
+    /// Runs until another release is installed.
+    async fn run<J: Journal>(&self) -> Result<()> {
+        let Arguments { disk, shape, host, .. } = self.arguments;
+        let name = if matches!(self.release, Release::Restored(_)) { "restored-service" } else { "service" };
+        // A deploy restarts only the service, and no operator would replace its member.
+        let store = Some(shape.store(*host)).filter(|store| *store != Store::Memory).unwrap_or(Store::File);
+        let storage = store.url(&disk.join(name));
+        if let Release::Restored(backup) = self.release {
+            Recovery::open(&storage.parse()?, &StoreOptions::default())?.restore(1, &backup[..])?;
+        }
+        let state = disk.join(format!("{name}-state"));
+        if shape.has_external_state {
+            self.serve::<TypedExternal<StoredJournal<J>>>(async || self.external::<J>(&storage, &state).await).await
+        } else {
+            let machine = || Typed::new(J::default()).compare_exactly();
+            self.serve::<J>(async || Ok(self.builder(&storage).state_machine(machine()))).await
+        }
+    }
+
+    async fn external<J: Journal>(&self, storage: &str, state: &Path) -> Result<Builder> {
+        let machine = TypedExternal::new(StoredJournal::<J>::new(state.to_owned())).await?;
+        Ok(self.builder(storage).state_machine(machine.compare_exactly()))
+    }
+
+    async fn serve<M: Protocol<Query = (), Answer = Vec<Entry>>>(
+        &self,
+        builder: impl AsyncFn() -> Result<Builder>,
+    ) -> Result<()> {
+        let host = self.arguments.host;
+        let access = TypedAccess::<M>::default()
+            .commands(|user, _| user == APPLICATION.0)
+            .queries(|user, ()| user == APPLICATION.0);
+        let listeners = Server::builder().grpc(address(host)).connections_max(256).typed_with(access).bind().await?;
+        let node = loop {
+            match listeners.configure(builder().await?).build().await {
+                Err(BuildError::Start(StartError::NotTakenIn(JoinRefusal::Wiped { member }))) => {
+                    self.remove(member.0).await;
+                }
+                built => break built?,
+            }
+        };
+        let server = listeners.serve(&node).await?;
+        let replaced = async {
+            while installed(host) == *self.release {
+                sleep(millis(200)).await;
+            }
+        };
+        tokio::select! {
+            () = replaced => {}
+            reason = leading::check_tasks::<M>(&node) => bail!("the service has stopped: {reason}"),
+        }
+        let reason = node.shutdown().await;
+        server.shutdown().await;
+        ensure!(reason == StopReason::Shutdown, "the service has stopped: {reason}");
+        Ok(())
+    }
+
+    fn builder(&self, storage: &str) -> Builder {
+        let Arguments { shape, mode, service_addresses: addresses, is_embedded, .. } = self.arguments;
+        let builder = (addresses.own.iter())
+            .fold(Node::builder(), Builder::address)
+            .storage(storage)
+            .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
+            .heartbeat_interval(shape.heartbeat_interval)
+            .state_machine_name(NAME)
+            .key_value_store(*self.release != Release::First)
+            .limits(Limits::default(), SessionLimits { sessions_max: SESSIONS_MAX, ..SessionLimits::default() })
+            .options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (24, 12));
+        let builder = match (self.release, mode) {
+            (Release::Restored(_), _) => builder,
+            _ if shape.replaces_wiped() => builder.peers(&addresses.others).replace_wiped(true),
+            (_, StartMode::Bootstrap) => builder.peers(&addresses.others),
+            _ => builder.join(&addresses.others),
+        };
+        if *is_embedded { builder } else { builder.runtime(Handle::current()) }
+    }
+
+    /// Asks the other hosts to remove this host's previous member. The next start shows whether they have.
+    async fn remove(&self, member: u64) {
+        let Arguments { shape, host, .. } = self.arguments;
+        let others = (1..=shape.nodes).filter(|other| other != host);
+        let removed = client(Some(ADMIN), others, ClientOptions::default()).leave(member).await;
+        note(format_args!("the service at n{host} has removed its predecessor: {removed:?}"));
+        count("service members replaced");
+        sleep(millis(200)).await;
+    }
+}

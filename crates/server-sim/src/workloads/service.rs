@@ -1,0 +1,325 @@
+//! Remote workers' commands take effect once and in one order, while a rolling deploy adds the key-value store and its
+//! users. Both groups keep the same members, and one backup restores them.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+    },
+    thread::sleep,
+};
+
+use anyhow::{Result, bail, ensure};
+use coracle::{
+    Consistency,
+    client::{self, ClientOptions, pb, typed::RemoteHandle},
+    level::{Level, ReadAt, store::Kv},
+    typed::{Protocol, TypedError},
+};
+use fastrand::Rng;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::{
+    Client, Workload,
+    lines::{NEW, Seen},
+};
+use crate::{
+    application::journal::{Command, Entry, FirstJournal, Journal, Line, SecondJournal, convert, lines},
+    clients::{ADMIN, APPLICATION, Clients, Failure, Outcome, STRANGER, User, eventually},
+    os::{self, Host},
+    service::{self, NAME, Release, leading::SEEN_LEN},
+    shape::{millis, pick, up_to},
+    trace::{count, note, violation},
+};
+
+/// The key that workers increment in the store.
+const COUNTER: &str = "counter";
+
+#[derive(Default)]
+pub(super) struct Service {
+    seen: Mutex<Seen>,
+    /// Whether every replica has applied the users.
+    has_users: AtomicBool,
+    /// The greatest value of the counter that a worker has seen.
+    counter: AtomicI64,
+}
+
+/// A faulty worker's idea of the journal: it sends any value, and claims the first version.
+struct Faulty;
+
+impl Protocol for Faulty {
+    type Command = Value;
+    type Reply = Option<Line>;
+    type Query = ();
+    type Answer = Vec<Entry>;
+
+    fn required_version(_: &Value) -> u32 {
+        1
+    }
+}
+
+impl Workload for Service {
+    fn clients(&self) -> usize {
+        6
+    }
+
+    fn run(&self, client: &mut Client) {
+        match client.number {
+            0 => self.deploy(&client.clients, &mut client.rng),
+            1 => self.send_faulty_requests(client),
+            2 => self.use_store(client),
+            3 => self.work::<FirstJournal>(client),
+            _ => self.work::<SecondJournal>(client),
+        }
+    }
+
+    fn check(&self, client: &mut Client) {
+        let clients = &client.clients;
+        for host in 1..=clients.shape.nodes {
+            eventually("the service is written and read", || self.write_and_read(clients, host));
+        }
+        compare_replicas(clients);
+        self.seen.lock().check_rejections();
+        self.restore(clients);
+        (1..=clients.shape.nodes).for_each(|host| service::install(host, Release::Uninstalled));
+    }
+}
+
+impl Service {
+    /// Waits until every replica has started, because a new group does not survive the loss of a member.
+    pub(super) fn open(clients: &Clients, rng: &mut Rng) -> Service {
+        let service = Service::default();
+        for host in 1..=clients.shape.nodes {
+            let journal = RemoteHandle::<FirstJournal>::new(connect(clients, Some(APPLICATION), Some(host)), NAME);
+            eventually("the service has started", || Ok(clients.block_on(journal.query(()))?));
+        }
+        if clients.shape.replaces_wiped() || rng.u8(..3) == 0 {
+            service.deploy(clients, rng);
+        }
+        service
+    }
+
+    /// Installs the second release on one host after the other, and then adds the users.
+    fn deploy(&self, clients: &Clients, rng: &mut Rng) {
+        if self.has_users.load(Relaxed) {
+            return;
+        }
+        let mut hosts: Vec<Host> = (1..=clients.shape.nodes).collect();
+        rng.shuffle(&mut hosts);
+        for host in hosts {
+            sleep(up_to(rng, clients.shape.duration / u32::from(clients.shape.nodes)));
+            service::install(host, Release::Second);
+        }
+        for (user, right) in [(ADMIN, "admin"), (APPLICATION, "write"), (STRANGER, "write")] {
+            let roles = Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.into(), ..Default::default() }] });
+            let request =
+                pb::SetUserRequest { name: user.0.into(), roles, token: Some(user.secret()), ..Default::default() };
+            let add = || Ok(clients.block_on(connect(clients, Some(ADMIN), None).set_user(request.clone()))?);
+            eventually("a user is added to the service", add);
+        }
+        compare_replicas(clients);
+        self.has_users.store(true, Relaxed);
+        count("stores added to a service");
+    }
+
+    /// Acts as a worker with the release `J`, which restarts now and then.
+    fn work<J: Journal>(&self, client: &mut Client) {
+        let clients = client.clients.clone();
+        let mut handle = None;
+        let mut serial = 0;
+        while client.think(1) {
+            serial += 1;
+            let host = client.rng.bool().then(|| client.any_host());
+            handle = handle.filter(|_| client.rng.u8(..12) > 0);
+            let journal =
+                handle.get_or_insert_with(|| RemoteHandle::<J>::new(connect(&clients, Some(APPLICATION), host), NAME));
+            // With a short timeout, commands are still in flight when their worker gives up.
+            let journal = journal.with_timeout(millis(pick(&mut client.rng, &[300, 5000, 5000])));
+            let text = format!("{}/{serial}", client.number);
+            let command = match client.rng.u8(..8) {
+                0 => Command::AppendLater(text),
+                1 | 2 if J::VERSION > 1 => Command::AppendCounted(format!("{NEW}/{text}")),
+                _ => Command::Append(text),
+            };
+            match client.rng.u8(..8) {
+                0 | 1 => self.read(&clients, &journal, Consistency::Linearizable).ok(),
+                2 => self.read(&clients, &journal, Consistency::Stale).ok(),
+                _ => self.propose(&clients, &journal, &command).ok(),
+            };
+        }
+    }
+
+    /// Sends requests that must fail: malformed commands, false versions, and those that lack the rights.
+    fn send_faulty_requests(&self, client: &mut Client) {
+        let clients = client.clients.clone();
+        while client.think(3) {
+            let text = format!("faulty/{:?}", os::now());
+            let (user, command) = match client.rng.u8(..if self.has_users.load(Relaxed) { 6 } else { 4 }) {
+                0 => (Some(APPLICATION), json!({ "Append": [text] })),
+                1 => (Some(APPLICATION), json!({ "Renamed": text })),
+                2 | 3 => (Some(APPLICATION), json!({ "AppendCounted": text })),
+                4 => (Some(STRANGER), json!({ "Append": text })),
+                _ => (None, json!({ "Append": text })),
+            };
+            let journal = RemoteHandle::<Faulty>::new(connect(&clients, user, Some(client.any_host())), NAME);
+            if user != Some(APPLICATION)
+                && clients.block_on(journal.with_consistency(Consistency::Stale).query(())).is_ok()
+            {
+                violation(format_args!("the service has answered a query from {user:?}"));
+            }
+            if clients.block_on(journal.propose(command.clone())).is_ok() {
+                violation(format_args!("the service has accepted {command} from {user:?}"));
+            }
+            self.seen.lock().add_outcome(&Command::Append(text), &Err(Failure::Rejected(String::new())), 0);
+            count("faulty service requests checked");
+        }
+    }
+
+    fn use_store(&self, client: &mut Client) {
+        while client.think(3) {
+            let host = client.any_host();
+            self.increment(&client.clients, host).ok();
+        }
+    }
+
+    /// Increments the counter. A second store would start it again.
+    fn increment(&self, clients: &Clients, host: Host) -> Result<()> {
+        let before = self.counter.load(Relaxed);
+        let remote = connect(clients, Some(APPLICATION), Some(host));
+        let value = clients.block_on(async { Level::new(Arc::new(remote)).increment(COUNTER, 1).await })?;
+        if value <= before {
+            violation(format_args!("the service's counter has gone from {before} to {value}"));
+        }
+        self.counter.fetch_max(value, Relaxed);
+        count("service increments checked");
+        Ok(())
+    }
+
+    fn propose<J: Journal>(
+        &self,
+        clients: &Clients,
+        journal: &RemoteHandle<J>,
+        command: &Command,
+    ) -> Outcome<Vec<Line>> {
+        let len_before = self.seen.lock().len();
+        let reply = clients.block_on(journal.propose(convert::<J>(command)?)).map(Vec::from_iter).map_err(failure);
+        note(format_args!("service: {command:?}: {reply:?}"));
+        if !self.seen.lock().add_outcome(command, &reply, len_before) {
+            violation(format_args!("{command:?} after {len_before} entries has returned {reply:?}"));
+        }
+        reply.inspect(|lines| self.record(clients, lines))
+    }
+
+    fn read<J: Journal>(
+        &self,
+        clients: &Clients,
+        journal: &RemoteHandle<J>,
+        consistency: Consistency,
+    ) -> Outcome<Vec<Line>> {
+        let len_before = self.seen.lock().len();
+        let found = lines(clients.block_on(journal.with_consistency(consistency).query(())).map_err(failure)?);
+        if consistency == Consistency::Linearizable && found.len() < len_before {
+            violation(format_args!("a query after {len_before} entries has returned {found:?}"));
+        }
+        self.record(clients, &found);
+        Ok(found)
+    }
+
+    fn record(&self, clients: &Clients, lines: &[Line]) {
+        let is_upgraded = (1..=clients.shape.nodes).all(|host| service::installed(host) != Release::First);
+        let mut seen = self.seen.lock();
+        lines.iter().for_each(|line| seen.add(line, is_upgraded));
+        SEEN_LEN.store(seen.len(), Relaxed);
+        count("service responses checked");
+    }
+
+    /// Writes to both groups through `host`, which must then have all acknowledged entries, and its own store.
+    fn write_and_read(&self, clients: &Clients, host: Host) -> Result<()> {
+        let remote = || connect(clients, Some(APPLICATION), Some(host));
+        let journal = RemoteHandle::<SecondJournal>::new(remote(), NAME);
+        self.propose(clients, &journal, &Command::AppendCounted(format!("{NEW}/last/{:?}", os::now())))?;
+        let found = self.read(clients, &journal, Consistency::Linearizable)?;
+        let texts: BTreeSet<_> = found.into_iter().map(|(_, text)| text).collect();
+        let missing = self.seen.lock().acknowledged.difference(&texts).next().cloned();
+        ensure!(missing.is_none(), "it lacks {missing:?}");
+        self.increment(clients, host)?;
+        let own = clients.block_on(remote().get_many(ReadAt::Stale, vec![COUNTER.into()]))?;
+        ensure!(own.value[0].is_some(), "n{host} lacks the counter");
+        Ok(())
+    }
+
+    /// Restores a backup on one host. It must hold both groups, and reject the old cluster's workers.
+    fn restore(&self, clients: &Clients) {
+        // A fault may have damaged the fragile node's disk.
+        let host = clients.shape.fragile % clients.shape.nodes + 1;
+        let old = RemoteHandle::<SecondJournal>::new(connect(clients, Some(APPLICATION), Some(host)), NAME);
+        eventually("a worker has a session", || {
+            Ok(self.propose(clients, &old, &Command::Append(format!("before/{:?}", os::now())))?)
+        });
+        let backup = eventually("the service is backed up", || clients.block_on(download(clients)));
+        (1..=clients.shape.nodes).for_each(|host| service::install(host, Release::Uninstalled));
+        service::install(host, Release::Restored(backup.into()));
+        let admin = || connect(clients, Some(ADMIN), Some(host));
+        eventually("the service is restored", || {
+            let status = clients.block_on(admin().status(&service::address(host).to_string()))?;
+            ensure!(status.members.len() == 1, "the old cluster is still running");
+            Ok(())
+        });
+        eventually("the restored service is written and read", || self.write_and_read(clients, host));
+        if clients.block_on(old.with_timeout(millis(2000)).propose(Command::Append("after".to_owned()))).is_ok() {
+            violation("the restored service has accepted a worker of the old cluster");
+        }
+        count("services restored");
+    }
+}
+
+/// Returns a client that starts at `host`, or at any node.
+fn connect(clients: &Clients, user: Option<User>, host: Option<Host>) -> client::Client {
+    let mut options = ClientOptions::default().with_deadline(millis(5000));
+    options.member_refresh = options.member_refresh.filter(|_| host.is_none());
+    let _runtime = clients.runtime.enter();
+    service::client(user, host.map_or(1..=clients.shape.nodes, |host| host..=host), options)
+}
+
+fn failure(error: TypedError) -> Failure {
+    match error {
+        // An old node refuses a new command, and the users are added one at a time.
+        TypedError::Refused(why) | TypedError::Denied(why) => Failure::Rejected(why),
+        error => error.into(),
+    }
+}
+
+async fn download(clients: &Clients) -> Result<Vec<u8>> {
+    let mut backup = connect(clients, Some(ADMIN), None).backup().await?;
+    let mut bytes = Vec::new();
+    while let Some(piece) = backup.next().await? {
+        bytes.extend_from_slice(&piece);
+    }
+    Ok(bytes)
+}
+
+/// Waits until both groups have one voter per host, and their replicas agree.
+fn compare_replicas(clients: &Clients) {
+    let nodes = usize::from(clients.shape.nodes);
+    eventually("the service's replicas are compared", || {
+        let admin = connect(clients, Some(ADMIN), None);
+        let members = clients.block_on(admin.members())?.members;
+        ensure!(members.len() == nodes && members.iter().all(|it| it.role == "voter"), "its members are {members:?}");
+        let comparison = clients.block_on(admin.verify(false))?;
+        match &*comparison.verdict {
+            "agreed" if comparison.replicas.len() == nodes => Ok(()),
+            "agreed" | "incomplete" => bail!("{comparison:?}"),
+            _ => violation(format_args!("the service's replicas differ: {comparison:?}")),
+        }
+    });
+}
+
+/// Returns a host's status once it has a replica of the store, so that its members' roles cover both groups.
+pub(crate) fn complete_status(clients: &Clients, host: Host) -> Result<pb::StatusResponse> {
+    let admin = connect(clients, Some(ADMIN), Some(host));
+    let address = service::address(host).to_string();
+    clients.block_on(admin.check_reads(&address))?;
+    Ok(clients.block_on(admin.status(&address))?)
+}
