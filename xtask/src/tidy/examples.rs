@@ -70,7 +70,7 @@ fn code(text: &str) -> String {
 
 /// Returns a top-level function with its attributes and comments.
 fn function(text: &str, name: &str) -> Option<String> {
-    let signature = text.find(&format!("fn {name}("))?;
+    let signature = text.find(&format!("fn {name}(")).or_else(|| text.find(&format!("fn {name}<")))?;
     let start = text[..signature].rfind("\n\n").map_or(0, |blank| blank + 2);
     let len = text[start..].find("\n}\n")? + 3;
     Some(text[start..start + len].to_owned())
