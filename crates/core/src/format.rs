@@ -32,7 +32,7 @@ pub enum ClusterFormat {
     /// Adds initial states, session owners and the key-value store's record to typed state machines. The key-value
     /// store gains oversized rows on `sled:` storage, edits of packed collections, permission checks for renamed
     /// collections, and a limit on the ranking members in a reply.
-    V0_1_4 = 17,
+    V0_1_4 = 18,
 }
 
 impl ClusterFormat {
@@ -47,7 +47,7 @@ impl ClusterFormat {
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
-            17 => Some(ClusterFormat::V0_1_4),
+            18 => Some(ClusterFormat::V0_1_4),
             _ => None,
         }
     }

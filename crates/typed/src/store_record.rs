@@ -28,6 +28,12 @@ impl StoreRecord {
         }
     }
 
+    pub(crate) fn clear_offers(&mut self) {
+        if let StoreRecord::Offered(nodes) = self {
+            nodes.clear();
+        }
+    }
+
     /// Drops the offers from nodes that have left, so that the store never starts with one of them.
     pub(crate) fn retain_members(&mut self, membership: &Membership) {
         if let StoreRecord::Offered(nodes) = self {

@@ -9,16 +9,19 @@ use coracle_typed::{
     internal::{Link, StoreRecord},
     wire::Command,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{FORMAT, POLL_INTERVAL, follow::is_settled, is_created};
 use crate::internal::probes;
 
 /// Proposal timeout. The task keeps the node alive in the meantime.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of maximum election timeouts for which an offer counts. Its node may be rolled back at any time.
+const OFFER_TIMEOUTS: u32 = 10;
 
 /// Returns the store's first log entry once the main group has committed it, and works towards that meanwhile.
 pub(super) async fn first_entry(main: WeakNode, link: Arc<Link>) -> Bytes {
+    let mut creation = Creation::default();
     loop {
         let record = link.status().borrow().store.clone();
         match (record, main.upgrade()) {
@@ -28,7 +31,7 @@ pub(super) async fn first_entry(main: WeakNode, link: Arc<Link>) -> Bytes {
                 return Membership::of_voters([main.id()]).encode();
             }
             (StoreRecord::Created(first), _) => return first,
-            (StoreRecord::Offered(offers), Some(main)) => propose_next(&main, &offers).await,
+            (StoreRecord::Offered(offers), Some(main)) => creation.propose_next(&main, &offers).await,
             (StoreRecord::Offered(_), None) => {}
         }
         sleep(POLL_INTERVAL).await;
@@ -40,7 +43,7 @@ pub(super) async fn record_existing(main: WeakNode, link: Arc<Link>) {
     while !is_created(&link) {
         let Some(main) = main.upgrade().filter(Node::is_running) else { return };
         if can_propose(&main.raft_status()) {
-            let _ = timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(Command::CreateStore(&[]).encode())).await;
+            propose(&main, Command::CreateStore(&[])).await;
         }
         drop(main);
         sleep(POLL_INTERVAL).await;
@@ -57,25 +60,44 @@ fn lists(first: &Bytes, main: &Node) -> bool {
     Membership::decode(first.clone()).is_ok_and(|first| first.node(main.id()).is_some())
 }
 
-/// Proposes this node's offer, or on the leader the store's creation once all voters have made theirs.
-async fn propose_next(main: &Node, offers: &BTreeSet<NodeId>) {
-    let status = main.raft_status();
-    if !can_propose(&status) {
-        return;
+/// One node's part in the store's creation.
+#[derive(Default)]
+struct Creation {
+    /// The last time at which the record had no offers. All current ones are newer.
+    empty_at: Option<Instant>,
+}
+
+impl Creation {
+    /// Proposes this node's offer, or on the leader the store's creation once all voters have made recent ones.
+    async fn propose_next(&mut self, main: &Node, offers: &BTreeSet<NodeId>) {
+        let status = main.raft_status();
+        if !can_propose(&status) {
+            return;
+        }
+        if offers.is_empty() && main.is_leader() {
+            self.empty_at = Some(Instant::now());
+        }
+        if !offers.contains(&status.id) {
+            propose(main, Command::OfferStore(status.id)).await;
+            return;
+        }
+        if !main.is_leader() || !is_settled(&status) || !status.membership.voters().all(|id| offers.contains(&id)) {
+            return;
+        }
+        let age_max = main.election_timeout_max().saturating_mul(OFFER_TIMEOUTS);
+        if self.empty_at.is_none_or(|at| at.elapsed() > age_max) {
+            if propose(main, Command::ClearOffers).await {
+                self.empty_at = Some(Instant::now());
+            }
+        } else if let Ok(cluster) = getrandom::u64() {
+            propose(main, Command::CreateStore(&first_membership(&status, ClusterId(cluster.max(1))).encode())).await;
+        }
     }
-    let command = if !offers.contains(&status.id) {
-        Command::OfferStore(status.id).encode()
-    } else if main.is_leader()
-        && is_settled(&status)
-        && status.membership.voters().all(|voter| offers.contains(&voter))
-        && let Ok(cluster) = getrandom::u64()
-    {
-        Command::CreateStore(&first_membership(&status, ClusterId(cluster.max(1))).encode()).encode()
-    } else {
-        return;
-    };
-    // The next round repeats a command that had no effect.
-    let _ = timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(command)).await;
+}
+
+/// Returns whether the command was applied. If not, the next round repeats it.
+async fn propose(main: &Node, command: Command<'_>) -> bool {
+    matches!(timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(command.encode())).await, Ok(Ok(_)))
 }
 
 fn first_membership(main: &Status, cluster: ClusterId) -> Membership {

@@ -32,7 +32,7 @@ impl CombinedStore {
         let list = |ids: Vec<NodeId>| Vec::from_iter(ids.iter().map(NodeId::to_string)).join(", ");
         let enable = "Start every member with `key_value_store(true)`.";
         let joining = || {
-            let step = "Wait for the store's leader to add it. If no member has the store's data, restore a backup.";
+            let step = "Wait for the store's leader to add it. If no member has the store's data, restore a backup or recover this node.";
             Problem::critical(kind, "this node has not joined the key-value store yet", step)
         };
         let record = self.link.status().borrow().store.clone();

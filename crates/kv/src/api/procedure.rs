@@ -272,7 +272,7 @@ pub trait StateReader: Send + Sync {
         false
     }
 
-    /// Returns whether the replica has applied the switch to cluster format 17, which adds [`Effect::Edit`].
+    /// Returns whether the replica has applied the switch to cluster format 18, which adds [`Effect::Edit`].
     fn has_edits(&self) -> bool {
         false
     }
