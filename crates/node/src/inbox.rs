@@ -20,6 +20,8 @@ pub(crate) enum Control {
     PeersHinted,
     /// A peer rejected this node as a non-member.
     Rejected,
+    /// The group's companion has removed this node.
+    CompanionRemoved,
     /// A peer's supported cluster format has changed.
     PeerFormatChanged,
     /// A member has moved.

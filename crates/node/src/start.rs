@@ -299,7 +299,13 @@ impl Starting {
         let state_time = storage.state_time.clone();
         // The other resources are dropped when this function returns. Only the process may hold the threads, so that
         // they exit when it closes.
-        let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
+        let mut event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
+        if let Owner::MainGroup(main) = owner
+            && let Some(main) = process.host.hosted(main)
+        {
+            main.state.companion.get_or_init(|| Arc::downgrade(&state));
+            event_loop.main_inbox = Some(main.inbox);
+        }
         let status = event_loop.published.subscribe();
         let (stop, stopped) = watch::channel(None);
         inbox.advance(Lifecycle::Running);

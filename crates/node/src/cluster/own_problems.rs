@@ -48,7 +48,11 @@ impl SharedNodeState {
         if let Some(reason) = self.withdrawal.get() {
             return Some(withdrawn(*reason));
         }
-        let step = "Stop it. To use its machine again, start an empty node with `--join`.";
+        let step = if self.is_needed_by_companion() {
+            "Keep it running until the key-value store has removed it too."
+        } else {
+            "Stop it. To use its machine again, start an empty node with `--join`."
+        };
         (self.membership() == MembershipState::Removed)
             .then(|| Problem::critical(ProblemKind::Removed, "this node was removed from the cluster", step))
     }

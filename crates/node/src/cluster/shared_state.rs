@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
 };
 
 use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term, Withdrawal};
@@ -65,6 +65,8 @@ pub(crate) struct SharedNodeState {
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     pub(crate) withdrawal: OnceLock<Withdrawal>,
+    /// The group's companion, once that has started.
+    pub(crate) companion: OnceLock<Weak<SharedNodeState>>,
     /// The reason that the group's companion has stopped, which stops this group too.
     pub(crate) companion_failure: OnceLock<StopReason>,
     /// Whether a server lets operators administer this group.
@@ -158,6 +160,7 @@ impl SharedNodeState {
             majority_room: watch::Sender::new(u64::MAX),
             fatal: OnceLock::new(),
             withdrawal: OnceLock::new(),
+            companion: OnceLock::new(),
             companion_failure: OnceLock::new(),
             is_served: false.into(),
             external: OnceLock::new(),
@@ -352,6 +355,11 @@ impl SharedNodeState {
     pub(crate) fn status_for(&self, question: MemberQuestion) -> Option<Arc<Status>> {
         let is_own = question.member == self.own().id && Some(question.cluster) == self.bootstrap.cluster();
         self.status().filter(|_| is_own)
+    }
+
+    /// Returns whether the group's companion still has this node as a member.
+    pub(crate) fn is_needed_by_companion(&self) -> bool {
+        self.companion.get().and_then(Weak::upgrade).is_some_and(|it| it.membership() == MembershipState::Member)
     }
 
     /// Records that `peer` rejected this node as a non-member. Returns whether the rejection is new.

@@ -122,8 +122,27 @@ impl EventLoop {
 
     fn report_removal(&mut self, now: Time) {
         self.state.set_membership(MembershipState::Removed);
-        tracing::warn!("this node has been removed from the cluster and can be stopped");
+        self.has_announced_removal = false;
         self.publish(now);
+        match &self.main_inbox {
+            Some(main) => main.push_control(Control::CompanionRemoved),
+            None => self.announce_removal(),
+        }
+    }
+
+    /// Announces that the node can be stopped, once neither this group nor its companion needs it (C38).
+    pub(super) fn announce_removal(&mut self) {
+        if self.state.membership() != MembershipState::Removed || self.has_announced_removal {
+            return;
+        }
+        if self.state.is_needed_by_companion() {
+            tracing::info!(
+                "this node is leaving the cluster; keep it running until the key-value store has removed it"
+            );
+            return;
+        }
+        self.has_announced_removal = true;
+        tracing::warn!("this node has been removed from the cluster and can be stopped");
         self.emit(NodeEvent::Removed);
     }
 }

@@ -54,7 +54,8 @@ pub enum NodeEvent {
         reason: String,
     },
     /// The node is no longer a member: its removal was committed, or a majority of the voters rejects it. It keeps
-    /// running, but takes no part in the cluster.
+    /// running, but takes no part in the cluster. With a key-value store beside a typed state machine, this event waits
+    /// until both groups have removed the node.
     Removed,
     /// A peer rejected this node because another process has the same identity. One data directory was copied from the
     /// other, so stop one of the two nodes.

@@ -115,7 +115,12 @@ async fn watch(client: &Client, node: u64) -> End {
 /// A new membership takes effect before it is committed. Until then the cluster may still need the removed node, which
 /// must not be stopped.
 fn end_of_change(members: &pb::MembersResponse, node: u64, seen: &mut Seen) -> Option<End> {
-    let Some(member) = members.members.iter().find(|member| member.node_id == node) else {
+    let find = |id| members.members.iter().find(|member| member.node_id == id);
+    let Some(member) = find(node) else {
+        // This leader has not joined the key-value store beside its typed state machine, which may still need the node.
+        if find(members.node_id).is_some_and(|leader| leader.role() == Some(pb::MemberRole::Promotable)) {
+            return None;
+        }
         let since = seen.absent.filter(|(term, _)| *term == members.term);
         let (_, index) = *seen.absent.insert(since.unwrap_or((members.term, members.last_index)));
         return (members.commit_index >= index).then_some(End::Removed);
@@ -149,6 +154,13 @@ mod tests {
         assert_eq!(end_of_change(&members(None, 1, 7, 6), 4, &mut seen), None, "the removal is not committed");
         assert_eq!(end_of_change(&members(None, 2, 8, 7), 4, &mut seen), None, "a new leader has to commit it again");
         assert_eq!(end_of_change(&members(None, 2, 9, 8), 4, &mut seen), Some(End::Removed));
+    }
+
+    #[test]
+    fn c38_leave_ignores_a_leader_that_has_not_joined_the_store() {
+        let from_leader = |role| pb::MembersResponse { node_id: 4, ..members(Some(role), 1, 5, 5) };
+        assert_eq!(end_of_change(&from_leader("promotable"), 3, &mut Seen::default()), None);
+        assert_eq!(end_of_change(&from_leader("voter"), 3, &mut Seen::default()), Some(End::Removed));
     }
 
     #[test]
