@@ -2,23 +2,16 @@
 
 use std::{fmt, io::Read, panic, sync::Arc, thread};
 
-use coracle_core::{ClusterId, GroupId, Index, NodeId, Term};
-use coracle_node::{Configuration, Reservation};
+use coracle_core::{ClusterId, Index, NodeId, Term};
 use coracle_storage::{MachineId, StateMachine, Store};
-use coracle_typed::internal::Link;
 
 use super::{
     RecoveryError, check_format,
-    new_cluster::Target,
-    quorum_loss::recover_group,
+    new_cluster::{Target, group_id, reserve},
+    quorum_loss::{load_survivor, recover_group, recover_store},
     restore::{Accepted, new_target, restore_group, with_new_store},
 };
-use crate::{
-    BuildError, Groups, StorageUrl, StoreOptions,
-    combined::{is_created, store_group},
-    open::open_stopped,
-    stored_machine,
-};
+use crate::{BuildError, Groups, StorageUrl, StoreOptions, open::open_stopped, stored_machine};
 
 /// Restores backups, and recovers groups that have lost their quorum. Works with any state machine and any group.
 ///
@@ -130,6 +123,9 @@ impl Recovery {
 
     /// Lets a recovery discard a corrupt log entry and all later entries, including acknowledged writes. By default, it
     /// fails with [`RecoveryError::DamagedLog`] and keeps them.
+    ///
+    /// It also lets [`Recovery::recover_with`] replace a [missing key-value store](RecoveryError::StoreMissing) with an
+    /// empty one, which has no users.
     #[must_use]
     pub fn accept_data_loss(mut self) -> Recovery {
         self.accepts_data_loss = true;
@@ -196,7 +192,7 @@ impl Recovery {
     /// to a custom state machine, or if the store cannot be read or written. If the group refuses to start after an
     /// error, recover it again.
     pub fn recover(&mut self, group: u64) -> Result<RestoredGroup, RecoveryError> {
-        self.recover_one(group, None)
+        self.recover_one(group, None, false)
     }
 
     /// Like [`Recovery::recover`], for a group with a custom state machine. Create `machine` exactly as for starting
@@ -210,12 +206,7 @@ impl Recovery {
         group: u64,
         machine: impl StateMachine + 'static,
     ) -> Result<RestoredGroup, RecoveryError> {
-        let link = Link::of(&machine);
-        let recovered = self.recover_one(group, Some(Box::new(machine)))?;
-        if link.is_some_and(|link| is_created(&link)) {
-            self.recover_one(store_group(GroupId(group)).0, None)?;
-        }
-        Ok(recovered)
+        self.recover_one(group, Some(Box::new(machine)), true)
     }
 
     /// Recovers all [stopped groups](Recovery::groups). `machine` returns each group's custom state machine, or `None`
@@ -227,21 +218,35 @@ impl Recovery {
         &mut self,
         mut machine: impl FnMut(&StoredGroup) -> Option<Box<dyn StateMachine>>,
     ) -> Result<Vec<RestoredGroup>, RecoveryError> {
-        self.groups()?.iter().map(|stored| self.recover_one(stored.group, machine(stored))).collect()
+        let groups = self.groups()?;
+        let recover = |stored: &StoredGroup| {
+            // A stored key-value group has its own turn.
+            let is_next_missing = groups.iter().all(|other| other.group != stored.group + 1);
+            self.recover_one(stored.group, machine(stored), is_next_missing)
+        };
+        groups.iter().map(recover).collect()
     }
 
+    /// Recovers a group. With `includes_store`, first recovers the key-value store beside it.
     fn recover_one(
         &mut self,
         group: u64,
         machine: Option<Box<dyn StateMachine>>,
+        includes_store: bool,
     ) -> Result<RestoredGroup, RecoveryError> {
         let accepts_data_loss = self.accepts_data_loss;
         let target = self.existing()?;
         let group = group_id(group)?;
         let _stopped = reserve(target, group)?;
+        let recover = || {
+            let survivor = load_survivor(target, group, machine, accepts_data_loss)?;
+            if includes_store {
+                recover_store(target, &survivor, accepts_data_loss)?;
+            }
+            recover_group(target, survivor)
+        };
         // An external state blocks on its futures, which would panic on a thread that runs async code.
-        let recovered =
-            thread::scope(|scope| scope.spawn(|| recover_group(target, group, machine, accepts_data_loss)).join());
+        let recovered = thread::scope(|scope| scope.spawn(recover).join());
         recovered.unwrap_or_else(|payload| panic::resume_unwind(payload))
     }
 
@@ -282,15 +287,4 @@ fn target(store: Arc<dyn Store>, place: String) -> Result<Target, RecoveryError>
     let Some(identity) = store.identity()? else { return new_target(store, place) };
     check_format(identity.format())?;
     Ok(Target { store, identity, is_new: false, holds_state: false, process: None, place })
-}
-
-/// Rejects the numbers that name side logs.
-pub(super) fn group_id(number: u64) -> Result<GroupId, BuildError> {
-    let group = GroupId(number);
-    if number < 1 << 63 { Ok(group) } else { Err(Configuration::GroupOutOfRange { group }.into()) }
-}
-
-/// Keeps a running process from starting the group. Fails if the group is running.
-pub(super) fn reserve(target: &Target, group: GroupId) -> Result<Option<Reservation>, BuildError> {
-    Ok(target.process.as_ref().map(|process| process.reserve(group)).transpose()?)
 }

@@ -76,6 +76,14 @@ pub enum RecoveryError {
         /// Location of the data.
         place: String,
     },
+    /// The cluster has a key-value store beside its typed state machine, but this node has no replica of it.
+    #[error(
+        "the node in {place} has no replica of the key-value store; recover another node, or accept the loss of all keys and users"
+    )]
+    StoreMissing {
+        /// Location of the data.
+        place: String,
+    },
     /// The node was waiting for a snapshot from the leader, and has no usable state.
     #[error("the node in {place} has incomplete data: its state is older than its first log entry")]
     Incomplete {

@@ -11,11 +11,13 @@ use coracle_level::{
     Revision,
     machine::{BackupCopy, BackupSummary, LevelMachine, LevelOptions},
 };
+use coracle_node::{Configuration, Reservation};
 use coracle_storage::{
     Identity, IncomingData, KvStore, LogBatch, SnapshotStore, SnapshotWriter, StateMachine, StorageError, Store,
 };
 
 use super::{PIECE_BYTES, RecoveryError, format::snapshot_error, new_id, start_revision};
+use crate::BuildError;
 
 /// A store in which groups are restored or recovered.
 pub(super) struct Target {
@@ -57,7 +59,7 @@ impl Target {
         let cluster = membership.cluster;
         let format = membership.format();
         if let Some(process) = &self.process {
-            process.record_cluster(group, cluster, format).map_err(crate::BuildError::from)?;
+            process.record_cluster(group, cluster, format).map_err(BuildError::from)?;
         } else if self.is_new || format > self.identity.format() {
             let mut identity = self.store.identity()?.unwrap_or_else(|| self.identity.clone());
             identity.raise_format(format);
@@ -174,4 +176,15 @@ fn meta(
 /// Returns the log entry from which a state machine learns of its new cluster.
 pub(super) fn membership_entry(index: Index, term: Term, membership: &Membership) -> EntryBatch {
     EntryBatch::new(index, term, [Entry { kind: EntryKind::Membership, data: membership.encode() }])
+}
+
+/// Rejects the numbers that name side logs.
+pub(super) fn group_id(number: u64) -> Result<GroupId, BuildError> {
+    let group = GroupId(number);
+    if number < 1 << 63 { Ok(group) } else { Err(Configuration::GroupOutOfRange { group }.into()) }
+}
+
+/// Keeps a running process from starting the group. Fails if the group is running.
+pub(super) fn reserve(target: &Target, group: GroupId) -> Result<Option<Reservation>, BuildError> {
+    Ok(target.process.as_ref().map(|process| process.reserve(group)).transpose()?)
 }

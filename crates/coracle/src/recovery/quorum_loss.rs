@@ -17,19 +17,35 @@ use coracle_typed::{
 
 use super::{
     PIECE_BYTES, RecoveryError, RestoredGroup,
-    new_cluster::{FirstSnapshot, Target, membership_entry},
-    replay::{self, apply_log, open_key_values, readable_end},
+    new_cluster::{FirstSnapshot, Target, group_id, membership_entry, reserve},
+    replay::{self, apply_log, has_command, open_key_values, readable_end},
+    restore::create_empty_store,
     stopped_node::BackupReader,
 };
-use crate::{BuildError, stored_machine};
+use crate::{
+    BuildError,
+    combined::{self, is_created, is_creation, store_group},
+    stored_machine,
+};
 
-/// Recovers a group with its custom state machine, or with the key-value store.
-pub(super) fn recover_group(
-    target: &mut Target,
+/// A group that can be recovered, and has not been changed yet.
+pub(super) struct Survivor {
+    group: GroupId,
+    owner: MachineId,
+    machine: Box<dyn StateMachine>,
+    is_built_in: bool,
+    found: RecoveredLog,
+    /// The last entry to keep.
+    end: Index,
+}
+
+/// Loads a group with its custom state machine, or with the key-value store.
+pub(super) fn load_survivor(
+    target: &Target,
     group: GroupId,
     mut custom: Option<Box<dyn StateMachine>>,
     accepts_data_loss: bool,
-) -> Result<RestoredGroup, RecoveryError> {
+) -> Result<Survivor, RecoveryError> {
     let store = target.store.clone();
     let log = target.store.log();
     if log.recover(group, 0)?.last_index == Index::ZERO {
@@ -43,12 +59,50 @@ pub(super) fn recover_group(
     };
     let found = load_state(target, group, &mut *machine)?;
     let end = readable_end(&found.damaged, machine.applied().applied, found.last_index);
+    if end < found.last_index && !accepts_data_loss {
+        let place = target.place_of(group);
+        return Err(RecoveryError::DamagedLog { place, first: end.next(), last: found.last_index });
+    }
+    Ok(Survivor { group, owner, machine, is_built_in, found, end })
+}
+
+/// Recovers the key-value store beside a typed state machine, if its cluster has one (C38).
+pub(super) fn recover_store(
+    target: &mut Target,
+    main: &Survivor,
+    accepts_data_loss: bool,
+) -> Result<(), RecoveryError> {
+    let Some(link) = Link::of(&*main.machine) else { return Ok(()) };
+    let unapplied = main.machine.applied().applied.next()..=main.end;
+    if !is_created(&link) && !has_command(&*target.store.log(), main.group, unapplied, is_creation)? {
+        return Ok(());
+    }
+    let group = store_group(main.group);
+    let _stopped = reserve(target, group_id(group.0)?)?;
+    let store = match load_survivor(target, group, None, accepts_data_loss) {
+        Ok(store) => Some(store),
+        Err(RecoveryError::NoCluster { .. }) if accepts_data_loss => None,
+        Err(RecoveryError::NoCluster { .. }) => {
+            return Err(RecoveryError::StoreMissing { place: target.place.clone() });
+        }
+        Err(error) => return Err(error),
+    };
+    // After an interruption, the node must not rejoin its old cluster with a store of its own.
+    target.record_cluster(main.group, &target.new_membership(1)?)?;
+    let Some(store) = store else {
+        tracing::warn!(%group, "replacing the lost key-value store with an empty one, which has no users");
+        return create_empty_store(target, group, combined::FORMAT);
+    };
+    recover_group(target, store).map(drop)
+}
+
+/// Turns a replica into a new cluster.
+pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<RestoredGroup, RecoveryError> {
+    let Survivor { group, owner, mut machine, is_built_in, found, end } = survivor;
+    let store = target.store.clone();
+    let log = target.store.log();
     let entries_lost = found.last_index.0 - end.0;
     if entries_lost > 0 {
-        if !accepts_data_loss {
-            let place = target.place_of(group);
-            return Err(RecoveryError::DamagedLog { place, first: end.next(), last: found.last_index });
-        }
         tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
     }
 

@@ -1,8 +1,11 @@
 //! Rebuilds a stopped replica's latest state from its snapshot and log. Every recovery and offline backup starts here.
 
-use std::{ops::Bound, sync::Arc};
+use std::{
+    ops::{Bound, RangeInclusive},
+    sync::Arc,
+};
 
-use coracle_core::{GroupId, Index, LogRead};
+use coracle_core::{EntryBatch, EntryKind, GroupId, Index, LogRead};
 use coracle_level::machine::{LevelMachine, LevelOptions};
 use coracle_replica::{Start, recover};
 use coracle_storage::{IncomingData, KvStore, LogStore, ScanRange, StateMachine, StorageError, Store};
@@ -46,18 +49,39 @@ pub(super) fn apply_log(
 ) -> Result<(), StorageError> {
     while machine.applied().applied < end {
         let next = machine.applied().applied.next();
-        match log.read(group, next, end, ENTRY_BYTES)? {
-            LogRead::Entries(entries) => machine.apply(&entries, &mut Vec::new())?,
-            LogRead::Compacted => return Err(StorageError::Compacted { base: next }),
-            LogRead::Damaged { at } => {
-                return Err(StorageError::damaged("the log", format!("entry {at} cannot be read")));
-            }
-        }
+        machine.apply(&read_entries(log, group, next, end)?, &mut Vec::new())?;
         if machine.applied().applied < next {
             return Err(StorageError::Invalid(format!("the state machine did not report entry {next} as applied")));
         }
     }
     Ok(())
+}
+
+/// Returns whether these entries include a matching command.
+pub(super) fn has_command(
+    log: &dyn LogStore,
+    group: GroupId,
+    indexes: RangeInclusive<Index>,
+    matches: fn(&[u8]) -> bool,
+) -> Result<bool, StorageError> {
+    let (mut next, end) = indexes.into_inner();
+    while next <= end {
+        let batches = read_entries(log, group, next, end)?;
+        let mut entries = batches.iter().flat_map(EntryBatch::iter);
+        if entries.any(|(_, entry)| entry.kind == EntryKind::Command && matches(&entry.data)) {
+            return Ok(true);
+        }
+        next = batches.last().map_or(end, EntryBatch::last).next();
+    }
+    Ok(false)
+}
+
+fn read_entries(log: &dyn LogStore, group: GroupId, next: Index, end: Index) -> Result<Vec<EntryBatch>, StorageError> {
+    match log.read(group, next, end, ENTRY_BYTES)? {
+        LogRead::Entries(entries) => Ok(entries),
+        LogRead::Compacted => Err(StorageError::Compacted { base: next }),
+        LogRead::Damaged { at } => Err(StorageError::damaged("the log", format!("entry {at} cannot be read"))),
+    }
 }
 
 /// Opens a stopped group's key-value data. If it is corrupt and startup would rebuild it, returns empty data and a

@@ -8,20 +8,25 @@ use std::{
 };
 
 use coracle_core::{ClusterFormat, ClusterId, GroupId, Incarnation, Index, NodeId, Term};
-use coracle_level::{Revision, machine::BackupSummary};
-use coracle_node::{Reservation, has_tombstone, machine_record};
-use coracle_storage::{Identity, LogBatch, MachineId, MachineKind, StorageError, Store, files};
+use coracle_level::{
+    Revision,
+    machine::{BackupSummary, LevelMachine, LevelOptions},
+};
+use coracle_node::{has_tombstone, machine_record};
+use coracle_storage::{Identity, LogBatch, MachineId, MachineKind, StateMachine, StorageError, Store, files};
 
 use super::{
     GROUP, PIECE_BYTES, RecoveryError, RestoredGroup, check_format,
     format::{Decoder, Header},
-    groups::{group_id, reserve},
-    new_cluster::{FirstSnapshot, Target, membership_entry},
+    new_cluster::{FirstSnapshot, Target, group_id, membership_entry, reserve},
     new_id,
     pending::{self, PendingRestore},
     rename::hold_during_rename,
+    stopped_node::BackupReader,
 };
-use crate::{StorageUrl, StoreOptions, combined::store_group, incomplete_restore::with_suffix, open_store_with};
+use crate::{
+    StorageUrl, StoreOptions, combined::store_group, incomplete_restore::with_suffix, open_store_with, overlay::Overlay,
+};
 
 /// First bytes of an external state's snapshot. The cluster ID follows, as a little-endian `u64`.
 const EXTERNAL_MARK: &[u8] = b"external";
@@ -221,6 +226,7 @@ pub(super) fn restore_group(
         (target.new_membership(summary.format)?, Index(summary.revision.0), index, Term(1), Some(summary))
     };
 
+    let _stopped = if decoder.has_store { reserve(target, group_id(store_group(group).0)?)? } else { None };
     let beside = decoder.has_store.then(|| CopiedStore::read(target, store_group(group), &mut decoder.rest));
     let beside = beside.transpose()?;
 
@@ -233,7 +239,9 @@ pub(super) fn restore_group(
     }
     let mut batches: Vec<LogBatch> = owner.into_iter().chain([start]).collect();
     // One write starts both logs, so an interrupted restore leaves both groups empty.
-    let _stopped = beside.map(|store| store.commit(target, &mut batches)).transpose()?;
+    if let Some(store) = beside {
+        batches.extend(store.commit(target)?);
+    }
     log.write(&batches)?;
     let node = target.identity.node;
     Ok((RestoredGroup { group: group.0, cluster, node, machine, data_index, index, entries_lost: 0 }, summary))
@@ -256,27 +264,32 @@ struct CopiedStore {
     snapshot: FirstSnapshot,
     index: Index,
     format: u32,
-    reservation: Option<Reservation>,
 }
 
 impl CopiedStore {
     fn read(target: &Target, group: GroupId, backup: &mut dyn Read) -> Result<CopiedStore, RecoveryError> {
-        let reservation = reserve(target, group_id(group.0)?)?;
         check_unused(target, group)?;
         let mut snapshot = FirstSnapshot::begin(&*target.store, group)?;
         let (summary, index) = snapshot.copy_key_values(backup, None, None)?;
         check_format(summary.format)?;
-        Ok(CopiedStore { group, snapshot, index, format: summary.format, reservation })
+        Ok(CopiedStore { group, snapshot, index, format: summary.format })
     }
 
-    /// Adds the writes that start the group's log. Hold the result until they are written.
-    fn commit(self, target: &mut Target, batches: &mut Vec<LogBatch>) -> Result<Option<Reservation>, RecoveryError> {
+    /// Returns the writes that start the group's log.
+    fn commit(self, target: &mut Target) -> Result<[LogBatch; 2], RecoveryError> {
         let membership = target.new_membership(self.format)?;
         target.record_cluster(self.group, &membership)?;
-        batches.push(machine_record(self.group, MachineId::new(MachineKind::KeyValue, None)));
-        batches.push(self.snapshot.commit(self.group, self.index, Term(1), membership)?);
-        Ok(self.reservation)
+        let owner = machine_record(self.group, MachineId::new(MachineKind::KeyValue, None));
+        Ok([owner, self.snapshot.commit(self.group, self.index, Term(1), membership)?])
     }
+}
+
+/// Starts a group as a key-value store without keys or users.
+pub(super) fn create_empty_store(target: &mut Target, group: GroupId, format: u32) -> Result<(), RecoveryError> {
+    let mut machine = LevelMachine::open(Arc::new(Overlay::empty()), LevelOptions::default())?;
+    machine.apply(&[membership_entry(Index(1), Term(1), &target.new_membership(format)?)], &mut Vec::new())?;
+    let batches = CopiedStore::read(target, group, &mut BackupReader::new(machine.snapshot()?))?.commit(target)?;
+    Ok(target.store.log().write(&batches)?)
 }
 
 /// Copies a custom state machine's snapshot. An external state stores the cluster ID from the snapshot's head with its

@@ -1,9 +1,10 @@
 //! A typed state machine with the key-value store beside it.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use coracle::{
-    Builder, Groups, JoinRole, MemoryNetwork, Node, ProblemKind, Recovery, RequestError, StopReason,
+    Builder, Detail, Groups, JoinRole, MemoryNetwork, Node, NodeEvent, ProblemKind, Recovery, RecoveryError,
+    RequestError, StopReason,
     level::{Error, machine::Verdict},
     open_store,
     storage::Store,
@@ -11,7 +12,7 @@ use coracle::{
     typed::{ApplyContext, Typed, TypedMachine},
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::common::{build_all, get};
 
@@ -96,6 +97,49 @@ async fn c38_rolling_deploy_adds_the_store_while_the_typed_machine_works() {
         }
     }
     assert_eq!(get(&cluster.node(0).db(), "boat").await.as_deref(), Some("coracle"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c38_offers_of_a_deploy_that_was_rolled_back_create_no_store() {
+    let cluster = TestCluster::start_with(3, typed).await;
+    for index in 0..3 {
+        cluster.reconfigure(combined);
+        cluster.restart(index).await;
+        sleep(MINUTE).await;
+        if index < 2 {
+            cluster.reconfigure(typed);
+            cluster.restart(index).await;
+        }
+    }
+    let last = cluster.node(2);
+    last.transfer(Some(last.id())).await.unwrap();
+    sleep(MINUTE).await;
+    drop(cluster.node(0).backup().await.expect("there is no store that the backup would lack"));
+    cluster.restart(0).await;
+    cluster.restart(1).await;
+    write_both(&last, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c38_leaving_member_is_told_to_stop_only_once_the_store_has_removed_it() {
+    let cluster = TestCluster::start_with(1, combined).await;
+    cluster.reconfigure(typed);
+    cluster.add_node().await;
+    let leaving = cluster.node(0);
+    let mut events = leaving.observe(Detail::Changes);
+    let mut removed = pin!(async { while events.next().await.unwrap().event() != Some(&NodeEvent::Removed) {} });
+    // The other member lacks the store, which therefore cannot remove its only voter.
+    leaving.leave(leaving.id()).await.unwrap_err();
+    timeout(MINUTE, &mut removed).await.unwrap_err();
+    let advice = async || format!("{:?}", leaving.diagnose().await.problems);
+    assert!(advice().await.contains("Keep it running"), "{}", advice().await);
+
+    cluster.reconfigure(combined);
+    cluster.restart(1).await;
+    timeout(MINUTE, removed).await.unwrap();
+    assert!(advice().await.contains("Stop it"), "{}", advice().await);
+    cluster.crash(0).await;
+    write_both(&cluster.node(1), 0).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,6 +261,28 @@ async fn recovery_from_quorum_loss_covers_both_groups() {
     }
     Recovery::from_store(stores[0].clone()).unwrap().recover_with(1, Typed::new(Counter::default())).unwrap();
     write_both(&on(&network, 0, &stores[0]).build().await.unwrap(), 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_changes_nothing_on_a_node_without_the_store_unless_its_loss_is_accepted() {
+    let network = MemoryNetwork::new();
+    let first = on(&network, 0, &empty_store()).build().await.unwrap();
+    write_both(&first, 0).await;
+    let store = empty_store();
+    let second = on(&network, 1, &store).key_value_store(false).join([THREE[0]]).build().await.unwrap();
+    second.typed::<Counter>().unwrap().query(()).await.unwrap();
+    second.shutdown().await;
+    first.shutdown().await;
+
+    let mut recovery = Recovery::from_store(store.clone()).unwrap();
+    let before = recovery.groups().unwrap();
+    let refused = recovery.recover_with(1, Typed::new(Counter::default()));
+    assert!(matches!(refused, Err(RecoveryError::StoreMissing { .. })), "{refused:?}");
+    assert_eq!(recovery.groups().unwrap(), before);
+    recovery.accept_data_loss().recover_with(1, Typed::new(Counter::default())).unwrap();
+    let recovered = on(&network, 1, &store).build().await.unwrap();
+    assert_eq!(recovered.typed::<Counter>().unwrap().query(()).await, Ok(1));
+    assert_eq!(recovered.db().increment("writes", 1).await.unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]
