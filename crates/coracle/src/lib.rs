@@ -175,7 +175,7 @@ pub mod internal {
         compare::is_store_comparing,
         diagnosis::certificate_problem,
         recovery::internal::*,
-        typed::gateway::{Author, CheckedCommand, CheckedQuery, Gateway},
+        typed::gateway::{Author, CheckedCommand, CheckedQuery, Gateway, ResponseMemory},
     };
 }
 

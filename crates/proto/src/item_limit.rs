@@ -56,6 +56,7 @@ const PIPELINE: Repeated = Repeated {
 };
 /// The watches to open. Numbers of watches to close take no more memory than they have bytes.
 const WATCHES: Repeated = Repeated { paths: &[&[1]], limit: "watches per request" };
+const TYPED_CALLS: Repeated = Repeated { paths: &[&[1]], limit: "calls per message" };
 const ROLES: Repeated = Repeated { paths: &[&[2, 1]], limit: "roles per request" };
 
 /// Returns the repeated fields of a request type; `None` for a message without any, and for responses.
@@ -73,6 +74,7 @@ fn repeated(message: TypeId) -> Option<Repeated> {
         (TypeId::of::<client::StoreExchangeRequest>(), STORE_CALLS),
         (TypeId::of::<client::WatchManyRequest>(), WATCHES),
         (TypeId::of::<client::SetUserRequest>(), ROLES),
+        (TypeId::of::<client::TypedPipelineRequest>(), TYPED_CALLS),
     ];
     table.into_iter().find(|(request, _)| *request == message).map(|(_, repeated)| repeated)
 }
@@ -150,6 +152,7 @@ mod tests {
         assert_eq!(refused::<client::GetManyRequest>(items(2, next)), too_many("keys per request", next));
         assert_eq!(refused::<client::ContainsManyRequest>(items(2, next)), too_many("keys per request", next));
         assert_eq!(refused::<client::WatchManyRequest>(items(1, next)), too_many("watches per request", next));
+        assert_eq!(refused::<client::TypedPipelineRequest>(items(1, next)), too_many("calls per message", next));
     }
 
     #[test]
@@ -291,6 +294,7 @@ mod tests {
             "SetUserRequest",
             "StoreExchangeRequest",
             "TransactRequest",
+            "TypedPipelineRequest",
             "UpdateRequest",
             "WatchManyRequest",
         ];

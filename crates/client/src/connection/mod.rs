@@ -57,7 +57,9 @@ pub(crate) struct Endpoint {
     /// The node ID that was last reported at this address, or 0.
     pub(crate) node_id: AtomicU64,
     channel: ClusterChannel,
-    pipeline: Pipeline,
+    pipeline: Pipeline<KeyValueStoreClient<ClusterChannel>>,
+    #[cfg(feature = "typed")]
+    pub(crate) typed_pipeline: Pipeline<TypedMachineClient<ClusterChannel>>,
     shared_watches: SharedWatches,
     watches: WatchConnections,
     /// Shared with `pipeline` and `shared_watches`, so that one rejected request is enough.
@@ -104,6 +106,12 @@ impl Endpoint {
             address,
             node_id: AtomicU64::new(0),
             pipeline: Pipeline::new(calls.max_encoding_message_size(max), max, rejection.clone()),
+            #[cfg(feature = "typed")]
+            typed_pipeline: Pipeline::new(
+                TypedMachineClient::new(channel.clone()).max_decoding_message_size(answers_max),
+                max,
+                Rejection::default(),
+            ),
             channel,
             shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max), rejection.clone()),
             rejection,

@@ -3,6 +3,7 @@
 //! There are no timers: the first call is sent at once, and calls that arrive in the meantime share the next message.
 //! Large calls, and calls to nodes older than version 0.1.2, become unary requests instead.
 
+mod services;
 #[cfg(test)]
 mod tests;
 
@@ -22,15 +23,12 @@ use tokio::{sync::oneshot, task};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
+use self::services::Service;
 use super::{
-    ClusterChannel,
     compat::Rejection,
     failure::{AttemptResult, Failure, is_unsupported},
 };
-use crate::{
-    pb::{self, key_value_store_client::KeyValueStoreClient, pipeline_call::Request, pipeline_reply::Response},
-    status,
-};
+use crate::status;
 
 /// Maximum call size on the stream. Larger calls would delay the others, so they become unary requests.
 const CALL_BYTES_MAX: usize = 64 << 10;
@@ -49,41 +47,34 @@ const MESSAGE_BYTES: usize = 128 << 10;
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
 
 /// Sends small calls to one node on a shared stream, which opens on the first call and reopens after it breaks.
-pub(super) struct Pipeline {
-    service: KeyValueStoreClient<ClusterChannel>,
+pub(crate) struct Pipeline<S: Service> {
+    service: S,
     /// Maximum message size, from the client's options.
     message_bytes_max: usize,
     rejection: Rejection,
-    stream: Mutex<Option<Arc<CallStream>>>,
+    stream: Mutex<Option<Arc<CallStream<S>>>>,
 }
 
-impl Pipeline {
+impl<S: Service> Pipeline<S> {
     /// Returns a closed stream. `service` must accept answers of at least [`ANSWERS_BYTES_MAX`].
-    pub(super) fn new(
-        service: KeyValueStoreClient<ClusterChannel>,
-        message_bytes_max: usize,
-        rejection: Rejection,
-    ) -> Pipeline {
+    pub(super) fn new(service: S, message_bytes_max: usize, rejection: Rejection) -> Pipeline<S> {
         Pipeline { service, message_bytes_max, rejection, stream: Mutex::default() }
     }
 
     /// Sends a call on the stream and returns its response. `None` means that it had no effect and must be sent as a
     /// unary request.
-    pub(crate) async fn call(&self, request: &Request) -> CallResult {
-        let len = request.encoded_len().saturating_add(CALL_OVERHEAD);
+    pub(crate) async fn call(&self, request: &S::Call) -> CallResult<S> {
+        let len = S::encoded_len(request).saturating_add(CALL_OVERHEAD);
         if len > CALL_BYTES_MAX.min(self.message_bytes_max) {
             return Ok(None);
         }
         let Some(stream) = self.stream() else { return Ok(None) };
         let Some(pending) = stream.push(request.clone(), len) else { return Ok(None) };
-        match pending.result().await? {
-            Some(Response::Error(error)) => Err(Failure::Error(status::from_wire(&error))),
-            response => Ok(response),
-        }
+        pending.result().await
     }
 
     /// Returns the open stream, or opens one. Returns `None` if the node does not support streams.
-    fn stream(&self) -> Option<Arc<CallStream>> {
+    fn stream(&self) -> Option<Arc<CallStream<S>>> {
         let mut current = self.stream.lock();
         if let Some(stream) = current.as_ref().filter(|stream| !stream.is_closed.load(Ordering::Acquire)) {
             return Some(Arc::clone(stream));
@@ -91,7 +82,7 @@ impl Pipeline {
         if self.rejection.is_recent() {
             return None;
         }
-        let stream = Arc::new(CallStream::default());
+        let stream = Arc::new(CallStream::new());
         *current = Some(Arc::clone(&stream));
         drop(current);
         let service = self.service.clone();
@@ -115,7 +106,7 @@ impl Pipeline {
     }
 }
 
-impl Drop for Pipeline {
+impl<S: Service> Drop for Pipeline<S> {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.get_mut().take() {
             stream.close();
@@ -132,24 +123,20 @@ enum CloseReason {
 }
 
 /// Task that delivers a stream's answers. Dropping it, even with its runtime, fails all pending calls.
-struct Reader {
-    stream: Arc<CallStream>,
+struct Reader<S: Service> {
+    stream: Arc<CallStream<S>>,
     reason: CloseReason,
 }
 
-impl Drop for Reader {
+impl<S: Service> Drop for Reader<S> {
     fn drop(&mut self) {
         self.stream.finish(&self.reason);
     }
 }
 
 /// Opens the stream, and delivers answers until it ends.
-async fn read_answers(
-    mut service: KeyValueStoreClient<ClusterChannel>,
-    requests: Requests,
-    stream: &CallStream,
-) -> CloseReason {
-    let mut answers = match service.pipeline(requests).await {
+async fn read_answers<S: Service>(service: S, requests: Requests<S>, stream: &CallStream<S>) -> CloseReason {
+    let mut answers = match service.open(requests).await {
         Ok(response) => response.into_inner(),
         Err(status) if is_unsupported(&status) => return CloseReason::Unsupported,
         Err(status) => return CloseReason::Status(status),
@@ -164,39 +151,43 @@ async fn read_answers(
 }
 
 /// Answer to a call on a stream. `None` means that the node did not receive the call, or ignored it.
-type CallResult = AttemptResult<Option<Response>>;
+type CallResult<S> = AttemptResult<Option<<S as Service>::Answer>>;
 
 /// The calls on one stream, over its lifetime.
-#[derive(Default)]
-struct CallStream {
+struct CallStream<S: Service> {
     /// Whether the stream accepts no further calls.
     is_closed: AtomicBool,
-    calls: Mutex<Calls>,
+    calls: Mutex<Calls<S>>,
 }
 
-#[derive(Default)]
-struct Calls {
+struct Calls<S: Service> {
     /// Unsent calls, ordered by number.
-    queue: VecDeque<QueuedCall>,
+    queue: VecDeque<QueuedCall<S::Call>>,
     /// Total size of queued calls.
     queue_bytes: usize,
     /// Callers that are waiting for an answer, by call number. Includes queued calls.
-    pending: HashMap<u64, oneshot::Sender<CallResult>>,
+    pending: HashMap<u64, oneshot::Sender<CallResult<S>>>,
     last_number: u64,
     /// The sending task's waker, while the queue is empty.
     sender: Option<Waker>,
 }
 
-struct QueuedCall {
+struct QueuedCall<C> {
     number: u64,
-    call: Request,
+    call: C,
     /// Upper bound on the call's encoded size.
     len: usize,
 }
 
-impl CallStream {
+impl<S: Service> CallStream<S> {
+    fn new() -> CallStream<S> {
+        let calls =
+            Calls { queue: VecDeque::new(), queue_bytes: 0, pending: HashMap::new(), last_number: 0, sender: None };
+        CallStream { is_closed: AtomicBool::new(false), calls: Mutex::new(calls) }
+    }
+
     /// Adds a call to the queue. Returns `None` if the stream is closed or the queue is full.
-    fn push(self: &Arc<Self>, call: Request, len: usize) -> Option<PendingCall> {
+    fn push(self: &Arc<Self>, call: S::Call, len: usize) -> Option<PendingCall<S>> {
         let (sender, result) = oneshot::channel();
         let (number, waker) = {
             let mut calls = self.calls.lock();
@@ -218,12 +209,13 @@ impl CallStream {
     }
 
     /// Passes answers to their callers. Answers to cancelled calls are dropped.
-    fn deliver(&self, message: pb::PipelineResponse) {
+    fn deliver(&self, message: S::Response) {
         let mut calls = self.calls.lock();
-        for pb::PipelineReply { id, response } in message.replies {
+        for (id, reply) in S::replies(message) {
             let Some(sender) = calls.pending.remove(&id) else { continue };
             let empty = || Failure::NoResponse("empty reply from the node".to_owned());
-            let _ = sender.send(response.ok_or_else(empty).map(Some));
+            let failed = |error| Failure::Error(status::from_wire(&error));
+            let _ = sender.send(reply.ok_or_else(empty).and_then(|reply| reply.map(Some).map_err(failed)));
         }
     }
 
@@ -273,15 +265,15 @@ fn unknown_outcome(status: &Status) -> Failure {
 }
 
 /// A call that is waiting for its answer. Dropping it cancels the call, and removes it from the queue.
-struct PendingCall {
-    stream: Arc<CallStream>,
+struct PendingCall<S: Service> {
+    stream: Arc<CallStream<S>>,
     number: u64,
     /// `None` once the call has completed.
-    result: Option<oneshot::Receiver<CallResult>>,
+    result: Option<oneshot::Receiver<CallResult<S>>>,
 }
 
-impl PendingCall {
-    async fn result(mut self) -> CallResult {
+impl<S: Service> PendingCall<S> {
+    async fn result(mut self) -> CallResult<S> {
         let Some(result) = &mut self.result else { return Ok(None) };
         let result = result.await;
         self.result = None;
@@ -290,7 +282,7 @@ impl PendingCall {
     }
 }
 
-impl Drop for PendingCall {
+impl<S: Service> Drop for PendingCall<S> {
     fn drop(&mut self) {
         if self.result.is_some() {
             let mut calls = self.stream.calls.lock();
@@ -304,15 +296,15 @@ impl Drop for PendingCall {
 }
 
 /// Stream of request messages, built from the queue.
-struct Requests {
-    stream: Arc<CallStream>,
+struct Requests<S: Service> {
+    stream: Arc<CallStream<S>>,
     bytes_max: usize,
     /// Pause before the next message, see [`Requests::poll_pause`].
     pause: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     has_paused: bool,
 }
 
-impl Requests {
+impl<S: Service> Requests<S> {
     /// Lets other tasks run once before a message is built, if several calls are pending.
     /// Callers that just got an answer can then add their next call to the same message.
     fn poll_pause(&mut self, pending: usize, cx: &mut Context<'_>) -> Poll<()> {
@@ -329,10 +321,10 @@ impl Requests {
     }
 }
 
-impl Stream for Requests {
-    type Item = pb::PipelineRequest;
+impl<S: Service> Stream for Requests<S> {
+    type Item = S::Request;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::PipelineRequest>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Request>> {
         let this = self.get_mut();
         let stream = Arc::clone(&this.stream);
         loop {
@@ -359,7 +351,7 @@ impl Stream for Requests {
 }
 
 /// Dequeues the calls for the next message. Returns `None` if the queue is empty.
-fn take_message(calls: &mut Calls, bytes_max: usize) -> Option<pb::PipelineRequest> {
+fn take_message<S: Service>(calls: &mut Calls<S>, bytes_max: usize) -> Option<S::Request> {
     let mut bytes = 0;
     let mut count = 0;
     for next in calls.queue.iter().take(CALLS_MAX) {
@@ -370,7 +362,5 @@ fn take_message(calls: &mut Calls, bytes_max: usize) -> Option<pb::PipelineReque
         count += 1;
     }
     calls.queue_bytes -= bytes;
-    let calls =
-        calls.queue.drain(..count).map(|queued| pb::PipelineCall { id: queued.number, request: Some(queued.call) });
-    (count > 0).then(|| pb::PipelineRequest { calls: calls.collect() })
+    (count > 0).then(|| S::request(calls.queue.drain(..count).map(|queued| (queued.number, queued.call))))
 }

@@ -20,10 +20,10 @@ use self::wire::{consistency_to_wire, key_to_wire, outcome_from_wire};
 use crate::{
     Client,
     connection::{
-        ClusterChannel, Endpoint,
-        failure::{Failure, RequestKind, RpcResult, is_unsupported},
+        Endpoint,
+        failure::{AttemptResult, Failure, RequestKind, RpcResult, is_unsupported},
     },
-    pb::{self, typed_machine_client::TypedMachineClient},
+    pb::{self, typed_call},
     routing::Target,
 };
 
@@ -154,15 +154,13 @@ impl Machine {
     async fn propose(&self, version: u32, command: Bytes, options: &HandleOptions) -> Result<pb::TypedResponse, Error> {
         self.check_size(&command)?;
         let attempt = |key| {
-            let request = pb::TypedProposeRequest {
+            let request = typed_call::Request::Propose(pb::TypedProposeRequest {
                 state_machine: self.name.clone(),
                 idempotency_key: Some(key_to_wire(key)),
                 version,
                 command: command.clone(),
-            };
-            self.call(RequestKind::Idempotent, Target::Leader, request, |mut stub, request| async move {
-                stub.propose(request).await
-            })
+            });
+            async move { self.call(RequestKind::Idempotent, Target::Leader, |node| send(node, &request)).await }
         };
         self.sessions.send(self, options, attempt).await
     }
@@ -175,13 +173,12 @@ impl Machine {
     ) -> Result<pb::TypedResponse, Error> {
         self.check_size(&query)?;
         let at = Some(consistency_to_wire(consistency)?);
-        let request = pb::TypedQueryRequest { state_machine: self.name.clone(), at, query };
+        let request = typed_call::Request::Query(pb::TypedQueryRequest { state_machine: self.name.clone(), at, query });
         let target = match consistency {
             Consistency::Linearizable | Consistency::Lease => Target::Leader,
             Consistency::Bounded { .. } | Consistency::Stale => Target::Any,
         };
-        let send = |mut stub: Stub, request| async move { stub.query(request).await };
-        retry(options, || self.call(RequestKind::Read, target.clone(), request.clone(), send)).await
+        retry(options, || self.call(RequestKind::Read, target.clone(), |node| send(node, &request))).await
     }
 
     fn check_size(&self, request: &[u8]) -> Result<(), Error> {
@@ -191,30 +188,20 @@ impl Machine {
     }
 
     /// Sends a request. During an upgrade, one node may accept what another refuses, so each gets a turn.
-    async fn call<R, T, F>(
+    async fn call<T, F: Future<Output = AttemptResult<T>> + Send>(
         &self,
         kind: RequestKind,
         target: Target,
-        request: R,
-        send: impl Fn(Stub, R) -> F + Send + Sync,
-    ) -> Result<T, Error>
-    where
-        R: Clone + Send + Sync,
-        F: Future<Output = RpcResult<Response<T>>> + Send,
-    {
+        send: impl Fn(Arc<Endpoint>) -> F + Send + Sync,
+    ) -> Result<T, Error> {
         let inner = &self.client.inner;
         let refusals = &Mutex::new(Vec::new());
+        let send = &send;
         let attempt = |node: Arc<Endpoint>| {
-            let sending = send(node.typed_machine(), request.clone());
             async move {
-                let status = match sending.await {
-                    Ok(response) => return Ok(response.into_inner()),
-                    Err(status) => status,
-                };
-                let why = match Failure::from_status(&status) {
-                    _ if is_unsupported(&status) => "the node's Coracle version has no remote handles".to_owned(),
-                    Failure::Error(Error::Unsupported(why)) => why,
-                    failure => return Err(failure),
+                let why = match send(node.clone()).await {
+                    Err(Failure::Error(Error::Unsupported(why))) => why,
+                    result => return result,
                 };
                 let mut refusals = refusals.lock();
                 refusals.push(node.address.clone());
@@ -229,22 +216,48 @@ impl Machine {
     }
 }
 
-type Stub = TypedMachineClient<ClusterChannel>;
+/// Makes one attempt at a command or query, on the node's shared stream if possible.
+async fn send(node: Arc<Endpoint>, request: &typed_call::Request) -> AttemptResult<pb::TypedResponse> {
+    if let Some(response) = node.typed_pipeline.call(request).await? {
+        return Ok(response);
+    }
+    // Boxed, so that the unary request's state does not enlarge every call's future.
+    Box::pin(async {
+        let mut stub = node.typed_machine();
+        unary_result(match request.clone() {
+            typed_call::Request::Propose(request) => stub.propose(request).await,
+            typed_call::Request::Query(request) => stub.query(request).await,
+            _ => unreachable!("a handle sends only commands and queries"),
+        })
+    })
+    .await
+}
+
+fn unary_result<T>(result: RpcResult<Response<T>>) -> AttemptResult<T> {
+    match result {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) if is_unsupported(&status) => {
+            Err(Error::Unsupported("the node's Coracle version has no remote handles".to_owned()).into())
+        }
+        Err(status) => Err(status.into()),
+    }
+}
 
 #[async_trait]
 impl SessionHost<Error> for Machine {
     async fn open(&self) -> Result<SessionId, Error> {
-        let request = pb::TypedSessionRequest { state_machine: self.name.clone() };
-        let send = |mut stub: Stub, request| async move { stub.open_session(request).await };
+        let request = &pb::TypedSessionRequest { state_machine: self.name.clone() };
+        let send =
+            |node: Arc<Endpoint>| async move { unary_result(node.typed_machine().open_session(request.clone()).await) };
         // A surplus session does no harm, so an unknown outcome does not matter.
-        Ok(SessionId(self.call(RequestKind::Read, Target::Leader, request, send).await?.session))
+        Ok(SessionId(self.call(RequestKind::Read, Target::Leader, send).await?.session))
     }
 
     async fn touch(&self, key: IdempotencyKey) -> Result<(), Error> {
         let request =
-            pb::TypedTouchRequest { state_machine: self.name.clone(), idempotency_key: Some(key_to_wire(key)) };
-        let send = |mut stub: Stub, request| async move { stub.touch(request).await };
-        self.call(RequestKind::Read, Target::Leader, request, send).await.map(drop)
+            &pb::TypedTouchRequest { state_machine: self.name.clone(), idempotency_key: Some(key_to_wire(key)) };
+        let send = |node: Arc<Endpoint>| async move { unary_result(node.typed_machine().touch(request.clone()).await) };
+        self.call(RequestKind::Read, Target::Leader, send).await.map(drop)
     }
 }
 

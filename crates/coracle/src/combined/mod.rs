@@ -18,7 +18,10 @@ use coracle_core::{ClusterFormat, GroupId};
 use coracle_level::{machine::Feeds, store::Limits};
 use coracle_node::{BootstrapMode, Configuration, RequestError, StartError, StartOptions, internal::start_companion};
 use coracle_storage::Store;
-use coracle_typed::internal::{Link, StoreRecord};
+use coracle_typed::{
+    internal::{Link, StoreRecord},
+    wire::Command,
+};
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::{kv::CombinedKv, reports::merge_comparisons};
@@ -47,6 +50,11 @@ pub(crate) fn is_created(link: &Link) -> bool {
     matches!(link.status().borrow().store, StoreRecord::Created(_))
 }
 
+/// Returns whether a typed group's command creates the store.
+pub(crate) fn is_creation(command: &[u8]) -> bool {
+    matches!(Command::decode(command), Some(Command::CreateStore(_)))
+}
+
 /// The state of a node's key-value store.
 #[derive(Clone, Copy, Debug)]
 pub enum StoreState<'a> {
@@ -68,12 +76,27 @@ impl<'a> StoreState<'a> {
         }
     }
 
+    /// Returns whether the node's cluster can have a store beside this group, whatever this node's options.
+    pub fn can_be_beside(node: &Node) -> bool {
+        node.typed_link().is_some()
+    }
+
+    /// Returns whether a typed node's log may hold the store's creation among its unapplied entries.
+    pub async fn is_about_to_exist(node: &Node) -> bool {
+        let Some(link) = node.typed_link() else { return false };
+        let status = node.raft_status();
+        let is_unused = matches!(&link.status().borrow().store, StoreRecord::Offered(offers) if offers.is_empty());
+        // Damage alone must not take a cluster out of service that has never had the option.
+        let is_possible = status.format() >= FORMAT && !(is_unused && status.damaged_entries > 0);
+        is_possible && node.has_unapplied(is_creation).await
+    }
+
     /// Returns a state that reflects all earlier entries in the main group. That needs a quorum.
     ///
     /// # Errors
     /// Fails like a linearizable read.
     pub async fn confirmed(node: &'a Node) -> Result<StoreState<'a>, RequestError> {
-        if node.parts.combined.is_some() {
+        if StoreState::can_be_beside(node) {
             typed::catch_up(node).await?;
         }
         Ok(StoreState::of(node))

@@ -1,6 +1,6 @@
 //! Executes remote clients' typed requests, one attempt each. A client's bytes never enter the log unchecked (C39).
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
@@ -13,13 +13,13 @@ use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
     internal::{CHECKED_FORMAT, Encoding, reencode},
-    wire::{Command, Query, Response},
+    wire::{Cap, Command, Query, Response},
 };
 use tokio::time::timeout;
 
 use super::{
     TypedClient, TypedError,
-    attempt::{FailedAttempt, UNCONFIRMED},
+    attempt::{FailedAttempt, UNCONFIRMED, check_session},
     handle::{ANNOUNCEMENT_WAIT, encoded_answer, encoded_reply},
 };
 use crate::{Node, internal::probes};
@@ -29,6 +29,15 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request's final result, which every further attempt would repeat.
 type Outcome = std::result::Result<Bytes, TypedError>;
+
+/// The memory for a reply or an answer, whose size is not known in advance (C34).
+pub trait ResponseMemory: Send {
+    /// Returns the number of reserved bytes.
+    fn bytes(&self) -> usize;
+
+    /// Releases the memory, and waits for at least `bytes`.
+    fn reserve(&mut self, bytes: usize) -> impl Future<Output = Result<()>> + Send;
+}
 
 /// The client behind a request.
 #[derive(Clone, Copy, Debug)]
@@ -122,8 +131,14 @@ impl Gateway {
         self.attempt(author, key, Command::Touch(key)).await.map(drop)
     }
 
-    /// Proposes a command, and returns its encoded reply.
-    pub async fn propose(&self, author: Author, key: IdempotencyKey, command: CheckedCommand) -> Result<Outcome> {
+    /// Proposes a command, and returns its encoded reply. Only a reply that the session has stored uses `memory`.
+    pub async fn propose(
+        &self,
+        author: Author,
+        key: IdempotencyKey,
+        command: CheckedCommand,
+        memory: &mut impl ResponseMemory,
+    ) -> Result<Outcome> {
         let CheckedCommand { version, payload } = command;
         self.prepare().await?;
         if !self.0.link.has_reached(version) {
@@ -133,24 +148,59 @@ impl Gateway {
         }
         let once = Some(key).filter(|_| !probes::REMOTE_RETRY_REPEATED.is_on());
         let command = Command::Apply { once, version, encoding: Encoding::Lossless, payload: &payload };
-        let response = self.attempt(author, key, command).await?;
+        let mut response = self.attempt(author, key, command).await?;
+        if Response::decode(&response) == Some(Response::Stored) {
+            // This is rare, and boxing it keeps every proposal's future small.
+            let fetch = self.read(Query::Reply(key.session, key.sequence), Consistency::Linearizable, memory);
+            let unknown = |why: &dyn Display| Error::Unknown(format!("cannot fetch the reply: {why}"));
+            response = match Box::pin(fetch).await {
+                Ok(fetched) => fetched.map_err(|error| unknown(&error))?,
+                Err(error @ Error::LimitExceeded { .. }) => return Ok(Err(TypedError::Reply(error.to_string()))),
+                Err(error) => return Err(unknown(&error)),
+            };
+            self.check_session(key, &response)?;
+        }
         Ok(encoded_reply(version, &response).map(|reply| response.slice_ref(reply)))
     }
 
     /// Answers a query with the encoded pair of the applied index and the answer.
-    pub async fn query(&self, query: CheckedQuery, consistency: Consistency) -> Result<Outcome> {
+    pub async fn query(
+        &self,
+        query: CheckedQuery,
+        consistency: Consistency,
+        memory: &mut impl ResponseMemory,
+    ) -> Result<Outcome> {
         if consistency == Consistency::Linearizable && self.0.link.initial().is_provisional() {
             self.prepare().await?;
         }
-        let response = match self.0.node().query(Query::Ask(&query.0).encode(), consistency).await {
-            Ok(reply) => reply.data,
-            Err(coracle_node::RequestError::Query(why)) => return Ok(Err(TypedError::Query(why))),
-            Err(error) => return Err(self.error(FailedAttempt::from(error).ignoring_effect())),
-        };
-        if Response::decode(&response) == Some(Response::Unconfirmed) {
-            return Err(Error::Unavailable(UNCONFIRMED.to_owned()));
+        let response = self.read(Query::Ask(&query.0), consistency, memory).await?;
+        Ok(response.and_then(|response| encoded_answer(&response).map(|answer| response.slice_ref(answer))))
+    }
+
+    /// Runs a query until its response fits in `memory`.
+    async fn read(
+        &self,
+        query: Query<'_>,
+        mut consistency: Consistency,
+        memory: &mut impl ResponseMemory,
+    ) -> Result<Outcome> {
+        let query = query.encode();
+        loop {
+            let response = match self.0.node().query(Cap(memory.bytes() as u64).encode(&query), consistency).await {
+                Ok(reply) => reply.data,
+                Err(coracle_node::RequestError::Query(why)) => return Ok(Err(TypedError::Query(why))),
+                Err(error) => return Err(self.error(FailedAttempt::from(error).ignoring_effect())),
+            };
+            match Response::decode(&response) {
+                Some(Response::Unconfirmed) => return Err(Error::Unavailable(UNCONFIRMED.to_owned())),
+                Some(Response::ExceedsCap(len)) => memory.reserve(usize::try_from(len).unwrap_or(usize::MAX)).await?,
+                _ => return Ok(Ok(response)),
+            }
+            // The first attempt has waited for the state that the query must see.
+            if matches!(consistency, Consistency::Linearizable | Consistency::Lease) {
+                consistency = Consistency::Stale;
+            }
         }
-        Ok(encoded_answer(&response).map(|answer| response.slice_ref(answer)))
     }
 
     /// Checks the cluster format, and commits the entries that precede this node's first command.
@@ -171,12 +221,15 @@ impl Gateway {
         if key.floor >= key.sequence {
             return Err(Error::Protocol("invalid idempotency key: the floor must be below the sequence".to_owned()));
         }
-        self.0.attempt(key, command.encode_for(author.restricted_to())).await.map_err(|attempt| {
-            if attempt.failure() == Failure::SessionExpired {
-                Error::SessionExpired(key.session)
-            } else {
-                self.error(attempt)
-            }
+        let proposed = self.0.node().propose_unchecked(command.encode_for(author.restricted_to())).await;
+        let response = proposed.map_err(|error| self.error(error.into()))?.data;
+        self.check_session(key, &response).map(|()| response)
+    }
+
+    fn check_session(&self, key: IdempotencyKey, response: &[u8]) -> Result<()> {
+        check_session(key.session, response).map_err(|attempt| match attempt.failure() {
+            Failure::SessionExpired => Error::SessionExpired(key.session),
+            _ => self.error(attempt),
         })
     }
 

@@ -12197,6 +12197,58 @@ pub mod typed_response {
         Skipped(Skipped),
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TypedPipelineRequest {
+    /// Up to 4,096 calls.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<TypedCall>,
+}
+/// One call in a pipeline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TypedCall {
+    /// Chosen by the client and echoed in the reply. Must be unique among the stream's calls in flight.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(oneof = "typed_call::Request", tags = "2, 3")]
+    pub request: ::core::option::Option<typed_call::Request>,
+}
+/// Nested message and enum types in `TypedCall`.
+pub mod typed_call {
+    #[non_exhaustive]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Request {
+        #[prost(message, tag = "2")]
+        Propose(super::TypedProposeRequest),
+        #[prost(message, tag = "3")]
+        Query(super::TypedQueryRequest),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TypedPipelineResponse {
+    /// Replies in any order.
+    #[prost(message, repeated, tag = "1")]
+    pub replies: ::prost::alloc::vec::Vec<TypedReply>,
+}
+/// The reply to one call in a pipeline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TypedReply {
+    /// The call's ID.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(oneof = "typed_reply::Result", tags = "2, 3")]
+    pub result: ::core::option::Option<typed_reply::Result>,
+}
+/// Nested message and enum types in `TypedReply`.
+pub mod typed_reply {
+    #[non_exhaustive]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "2")]
+        Response(super::TypedResponse),
+        #[prost(message, tag = "3")]
+        Error(super::Error),
+    }
+}
 /// Generated client implementations.
 pub mod typed_machine_client {
     #![allow(
@@ -12387,6 +12439,33 @@ pub mod typed_machine_client {
                 .insert(GrpcMethod::new("coracle.v1.TypedMachine", "Query"));
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Carries batches of commands and queries, under the same rules as `KeyValueStore.Pipeline`.
+        pub async fn pipeline(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::TypedPipelineRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::TypedPipelineResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.TypedMachine/Pipeline",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.TypedMachine", "Pipeline"));
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -12428,6 +12507,17 @@ pub mod typed_machine_server {
             &self,
             request: tonic::Request<super::TypedQueryRequest>,
         ) -> std::result::Result<tonic::Response<super::TypedResponse>, tonic::Status>;
+        /// Server streaming response type for the Pipeline method.
+        type PipelineStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::TypedPipelineResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries batches of commands and queries, under the same rules as `KeyValueStore.Pipeline`.
+        async fn pipeline(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::TypedPipelineRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::PipelineStream>, tonic::Status>;
     }
     /// Sends commands and queries to a typed state machine, if the application has enabled that.
     /// Values use the lossless MessagePack encoding of the `coracle-typed` crate.
@@ -12686,6 +12776,54 @@ pub mod typed_machine_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.TypedMachine/Pipeline" => {
+                    #[allow(non_camel_case_types)]
+                    struct PipelineSvc<T: TypedMachine>(pub Arc<T>);
+                    impl<
+                        T: TypedMachine,
+                    > tonic::server::StreamingService<super::TypedPipelineRequest>
+                    for PipelineSvc<T> {
+                        type Response = super::TypedPipelineResponse;
+                        type ResponseStream = T::PipelineStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::TypedPipelineRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TypedMachine>::pipeline(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PipelineSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

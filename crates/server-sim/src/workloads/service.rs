@@ -11,15 +11,23 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
 use coracle::{
     Consistency,
-    client::{self, ClientOptions, pb, typed::RemoteHandle},
+    client::{
+        self, ClientOptions,
+        pb::{self, typed_machine_client::TypedMachineClient},
+        typed::RemoteHandle,
+    },
     level::{Level, ReadAt, store::Kv},
     typed::{Protocol, TypedError},
 };
 use fastrand::Rng;
+use futures_util::stream;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::time::timeout;
+use tonic::{Request, Streaming, transport::Endpoint};
 
 use super::{
     Client, Workload,
@@ -36,6 +44,10 @@ use crate::{
 
 /// The key that workers increment in the store.
 const COUNTER: &str = "counter";
+/// Number of queries that a slow reader sends at once.
+const SLOW_QUERIES: u64 = 30;
+/// Number of commands between two checks for compaction.
+const COMMANDS_PER_CHECK: usize = 10;
 
 #[derive(Default)]
 pub(super) struct Service {
@@ -62,7 +74,7 @@ impl Protocol for Faulty {
 
 impl Workload for Service {
     fn clients(&self) -> usize {
-        6
+        7
     }
 
     fn run(&self, client: &mut Client) {
@@ -71,6 +83,7 @@ impl Workload for Service {
             1 => self.send_faulty_requests(client),
             2 => self.use_store(client),
             3 => self.work::<FirstJournal>(client),
+            4 => read_slowly(client),
             _ => self.work::<SecondJournal>(client),
         }
     }
@@ -81,6 +94,7 @@ impl Workload for Service {
             eventually("the service is written and read", || self.write_and_read(clients, host));
         }
         compare_replicas(clients);
+        self.check_compaction(clients);
         self.seen.lock().check_rejections();
         self.restore(clients);
         (1..=clients.shape.nodes).for_each(|host| service::install(host, Release::Uninstalled));
@@ -250,6 +264,25 @@ impl Service {
         Ok(())
     }
 
+    /// Checks that no request has kept a replica from compacting its log.
+    fn check_compaction(&self, clients: &Clients) {
+        let journal = RemoteHandle::<SecondJournal>::new(connect(clients, Some(APPLICATION), None), NAME);
+        let status = |host| complete_status(clients, host);
+        let hosts = || 1..=clients.shape.nodes;
+        let end = eventually("the service reports its log", || status(1)).last_index;
+        eventually("the service's replicas compact their logs", || {
+            for _ in 0..COMMANDS_PER_CHECK {
+                self.propose(clients, &journal, &Command::Append(format!("filler/{:?}", os::now())))?;
+            }
+            hosts().try_for_each(|host| {
+                let base = status(host)?.base_index;
+                ensure!(base >= end, "n{host} has compacted up to {base}, and not {end}");
+                Ok(())
+            })
+        });
+        count("service logs compacted");
+    }
+
     /// Restores a backup on one host. It must hold both groups, and reject the old cluster's workers.
     fn restore(&self, clients: &Clients) {
         // A fault may have damaged the fragile node's disk.
@@ -273,6 +306,38 @@ impl Service {
         }
         count("services restored");
     }
+}
+
+/// Sends queries on a stream, and reads their answers late or never. Each must be answered at most once.
+fn read_slowly(client: &mut Client) {
+    let clients = client.clients.clone();
+    while client.think(10) {
+        let host = client.any_host();
+        let Ok(mut replies) = clients.block_on(send_queries(host)) else { continue };
+        sleep(up_to(&mut client.rng, millis(3000)));
+        let mut answered = BTreeSet::new();
+        while client.rng.u8(..8) > 0
+            && let Ok(Ok(Some(message))) = clients.block_on(async { timeout(millis(2000), replies.message()).await })
+        {
+            if let Some(reply) = message.replies.iter().find(|reply| !answered.insert(reply.id)) {
+                violation(format_args!("the service has answered query {} twice", reply.id));
+            }
+        }
+        count("slow service readers");
+    }
+}
+
+/// Opens a stream whose flow control window holds hardly any answers.
+async fn send_queries(host: Host) -> Result<Streaming<pb::TypedPipelineResponse>> {
+    let query = pb::TypedQueryRequest { state_machine: NAME.to_owned(), at: None, query: Bytes::from_static(b"\xc0") };
+    let call = |id| pb::TypedCall { id, request: Some(pb::typed_call::Request::Query(query.clone())) };
+    let mut request =
+        Request::new(stream::iter([pb::TypedPipelineRequest { calls: (0..SLOW_QUERIES).map(call).collect() }]));
+    request.metadata_mut().insert("authorization", format!("Bearer {}", APPLICATION.secret()).parse()?);
+    let endpoint = Endpoint::from_shared(format!("http://{}", service::address(host)))?.initial_stream_window_size(256);
+    let opening =
+        async { Ok(TypedMachineClient::new(endpoint.connect().await?).pipeline(request).await?.into_inner()) };
+    timeout(millis(2000), opening).await?
 }
 
 /// Returns a client that starts at `host`, or at any node.

@@ -58,14 +58,13 @@ impl Default for Completeness {
 
 impl Completeness {
     /// Spawns a task on `tasks` that monitors the node until its table is complete.
-    pub(crate) fn follow(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
+    pub(crate) async fn follow(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
         if probes::INCOMPLETE_USER_TABLE.is_on() {
             return Completeness::default();
         }
         let is_complete = matches!(StoreState::of(node), StoreState::Running(store) if has_replayed(store) && continues_stored_users(store));
         if node.kv().users().is_none() {
-            // The other members may have a store that this node lacks.
-            return Completeness { table: watch::channel(Table::WithoutStore).1, node: Some(node.clone()) };
+            return Completeness::without_users(node, tasks).await;
         }
         if is_complete {
             return Completeness::default();
@@ -87,6 +86,20 @@ impl Completeness {
             table.send_replace(Table::Complete);
         });
         completeness
+    }
+
+    /// Follows a node that has no key-value store, although the other members may have one.
+    async fn without_users(node: &Node, tasks: &mut JoinSet<()>) -> Completeness {
+        if !StoreState::can_be_beside(node) {
+            return Completeness::default();
+        }
+        let (table, mut receiver) = watch::channel(Table::Awaited);
+        tasks.spawn(look_for_creation(node.clone(), table));
+        if node.raft_status().leader.is_some() {
+            // This usually takes one round trip, and keeps the server from starting unready.
+            let _ = receiver.wait_for(|table| *table != Table::Awaited).await;
+        }
+        Completeness { table: receiver, node: Some(node.clone()) }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -112,6 +125,19 @@ impl Completeness {
         let _ = self.table.clone().wait_for(|table| *table != Table::Awaited).await;
         if self.is_complete() { Ok(()) } else { Err(Error::Unavailable(INCOMPLETE.to_owned())) }
     }
+}
+
+/// Returns once a node without the option would have applied the store's creation, as far as it can tell.
+async fn look_for_creation(node: Node, table: watch::Sender<Table>) {
+    let started = Instant::now();
+    while !matches!(timeout(LEADER_TIMEOUT, StoreState::confirmed(&node)).await, Ok(Ok(_))) {
+        let is_cut_off = is_cut_off(&node, started);
+        if is_cut_off && !StoreState::is_about_to_exist(&node).await {
+            break;
+        }
+        pause(&table, is_cut_off, started).await;
+    }
+    table.send_replace(Table::WithoutStore);
 }
 
 /// Returns the group that holds the users, once it runs on this node.
@@ -145,21 +171,30 @@ async fn wait_for_store<'a>(node: &'a Node, table: &watch::Sender<Table>) -> &'a
 async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
     let started = Instant::now();
     loop {
-        // A node with a full disk cannot catch up with its leader.
-        let status = node.raft_status();
-        let is_cut_off = started.elapsed() >= LEADER_TIMEOUT && (status.leader.is_none() || status.is_full);
+        let is_cut_off = is_cut_off(node, started);
         // The stored commit index lags (C6), so a lost state may have applied any entry in the log.
         if has_replayed(node)
             && (continues_stored_users(node) || is_cut_off && !node.has_unapplied(is_user_command).await)
         {
             return;
         }
-        if is_cut_off || started.elapsed() >= WAIT_TIMEOUT {
-            table.send_replace(Table::Incomplete);
-            sleep(INCOMPLETE_POLL_INTERVAL).await;
-        } else {
-            sleep(WAITING_POLL_INTERVAL).await;
-        }
+        pause(table, is_cut_off, started).await;
+    }
+}
+
+fn is_cut_off(node: &Node, started: Instant) -> bool {
+    let status = node.raft_status();
+    // A node with a full disk cannot catch up with its leader.
+    started.elapsed() >= LEADER_TIMEOUT && (status.leader.is_none() || status.is_full)
+}
+
+/// Waits for the next check. Times out the waiting clients once the table is overdue.
+async fn pause(table: &watch::Sender<Table>, is_cut_off: bool, started: Instant) {
+    if is_cut_off || started.elapsed() >= WAIT_TIMEOUT {
+        table.send_replace(Table::Incomplete);
+        sleep(INCOMPLETE_POLL_INTERVAL).await;
+    } else {
+        sleep(WAITING_POLL_INTERVAL).await;
     }
 }
 

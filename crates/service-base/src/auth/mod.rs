@@ -91,8 +91,8 @@ impl AccessControl {
     }
 
     /// Rejects authentication until the node's user table is complete. Spawns a task on `tasks`.
-    pub(crate) fn follow(self, node: &Node, tasks: &mut JoinSet<()>) -> AccessControl {
-        AccessControl { node: Some(node.clone()), completeness: Completeness::follow(node, tasks), ..self }
+    pub(crate) async fn follow(self, node: &Node, tasks: &mut JoinSet<()>) -> AccessControl {
+        AccessControl { node: Some(node.clone()), completeness: Completeness::follow(node, tasks).await, ..self }
     }
 
     /// Authenticates a client by its credentials, or otherwise by its certificate. Until the first user exists, every

@@ -1,9 +1,10 @@
-//! Pipelined calls. The calls in a message reach the store as one batch, and replies that are ready together share a
-//! message.
+//! Pipelined calls. The calls in a message reach their [`Executor`] as one batch, and replies that are ready together
+//! share a message.
 //!
 //! A stream has no task of its own: polling it for replies is what reads further calls.
 //! A client that does not read its replies therefore cannot send more calls.
 
+mod key_value;
 #[cfg(test)]
 pub(in crate::grpc) mod tests;
 
@@ -17,52 +18,67 @@ use std::{
 
 use coracle::{
     client::status,
-    level::{
-        Error, Result,
-        store::{Answer, Call, KvPipeline, Pipeline},
-    },
+    level::{Error, Result},
 };
 use futures_util::{Stream, StreamExt, future::BoxFuture};
-use prost::Message;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tonic::{Request, Status, codegen::BoxStream};
 
 use super::{
     ApiLimits,
-    kv::{KvService, after_login, too_large, with_defaults},
-    protocol::{answer_bytes_max, connection_closes, explain, is_old_client},
+    kv::after_login,
+    protocol::{connection_closes, explain},
     quota::{StreamQuota, closing, stopped},
 };
 
 /// Target size for response messages. A single answer may be larger.
 const MESSAGE_BYTES_TARGET: usize = 64 << 10;
-/// Backpressure threshold: while more answer bytes than this are queued, no calls go to the store and no answers are
+/// Backpressure threshold: while more answer bytes than this are queued, no calls are started and no answers are
 /// collected.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// Upper bound on an answer's encoding overhead: tag, length and call number.
-const ANSWER_OVERHEAD: usize = 32;
+pub(super) const ANSWER_OVERHEAD: usize = 32;
 
-/// Turns batches of calls (`Q`) into batches of replies (`A`).
-pub(super) struct PipelineStream<Q, A> {
-    calls: BoxStream<Vec<Q>>,
-    decode: fn(Q) -> (u64, Result<Call>),
-    encode: fn(u64, Result<Answer>) -> A,
-    pipeline: Box<dyn Pipeline>,
+/// Executes one stream's calls.
+pub(super) trait Executor: Unpin {
+    /// A numbered call in a request message.
+    type Call: Unpin + 'static;
+    type Answer: Unpin;
+    /// A numbered reply in a response message.
+    type Reply: Unpin;
+
+    /// Returns the maximum size of a response message that the client accepts.
+    fn message_bytes_max(&self) -> usize;
+
+    /// Adds a call to the batch. Returns its number, with its name for the log or the reason that it cannot run.
+    fn push(&mut self, call: Self::Call) -> (u64, Result<&'static str>);
+
+    /// Starts the batch.
+    fn submit(&mut self);
+
+    /// Appends at least one answer, once there is any.
+    fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Self::Answer>)>) -> Poll<()>;
+
+    /// Returns a call's reply, and an upper bound on its encoded size.
+    fn encode(&self, number: u64, answer: Result<Self::Answer>) -> (Self::Reply, usize);
+}
+
+/// Turns batches of calls into batches of replies.
+pub(super) struct PipelineStream<E: Executor> {
+    calls: BoxStream<Vec<E::Call>>,
+    executor: E,
     limits: ApiLimits,
-    /// Maximum answer size for this client.
-    answer_bytes_max: usize,
-    is_old_client: bool,
     quota: StreamQuota,
-    /// Calls from the latest message that are waiting for room in the pipeline.
-    waiting: vec::IntoIter<Q>,
-    /// Number of calls that the pipeline has not answered.
+    /// Calls from the latest message that are waiting for room in the executor.
+    waiting: vec::IntoIter<E::Call>,
+    /// Number of calls that the executor has not answered.
     in_flight: usize,
     /// The name and start time of each of these calls, for the slow request log.
     started: HashMap<u64, (&'static str, Instant)>,
-    /// Scratch buffer for pipeline answers. Empty between polls.
-    answered: Vec<(u64, Result<Answer>)>,
+    /// Scratch buffer for answers. Empty between polls.
+    answered: Vec<(u64, Result<E::Answer>)>,
     /// Answers that have not been sent.
-    queued: VecDeque<QueuedAnswer<A>>,
+    queued: VecDeque<QueuedAnswer<E::Reply>>,
     /// Total size of these answers.
     queued_bytes: usize,
     /// Set once the stream stops reading messages.
@@ -88,31 +104,20 @@ enum End {
     Reported,
 }
 
-impl<Q: 'static, A: Message> PipelineStream<Q, A> {
-    /// Opens a stream. `decode` returns a call with its ID, and `encode` builds the reply for an ID.
-    pub(super) fn open(
-        service: &KvService,
-        request: Request<impl Stream<Item = std::result::Result<Vec<Q>, Status>> + Send + 'static>,
-        decode: fn(Q) -> (u64, Result<Call>),
-        encode: fn(u64, Result<Answer>) -> A,
-    ) -> std::result::Result<PipelineStream<Q, A>, Status> {
-        let kv = &service.kv;
-        let limits = service.limits;
-        let mut stopping = service.stopping.clone();
-        let headers = request.metadata().as_ref();
-        let is_old_client = is_old_client(headers);
-        let answer_bytes_max = answer_bytes_max(headers, limits.message_bytes_max);
+impl<E: Executor> PipelineStream<E> {
+    /// Opens a stream, which ends once `stopping` is true.
+    pub(super) fn new(
+        executor: E,
+        limits: ApiLimits,
+        mut stopping: watch::Receiver<bool>,
+        request: Request<impl Stream<Item = std::result::Result<Vec<E::Call>, Status>> + Send + 'static>,
+    ) -> std::result::Result<PipelineStream<E>, Status> {
         let closing = closing(request.extensions());
         let quota = StreamQuota::open(request.extensions()).map_err(|error| status::from_error(&error))?;
-        let pipeline = kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())));
         Ok(PipelineStream {
             calls: Box::pin(request.into_inner()),
-            decode,
-            encode,
-            pipeline,
+            executor,
             limits,
-            answer_bytes_max,
-            is_old_client,
             quota,
             waiting: Vec::new().into_iter(),
             in_flight: 0,
@@ -131,7 +136,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         })
     }
 
-    /// Reads messages while there is room, and submits their calls to the pipeline together.
+    /// Reads messages while there is room, and submits their calls together.
     fn read_calls(&mut self, cx: &mut Context<'_>) {
         if !self.is_stopping && self.stopping.as_mut().poll(cx).is_ready() {
             self.stop(connection_closes());
@@ -149,10 +154,10 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
                 Poll::Pending => break,
             }
         }
-        self.pipeline.submit();
+        self.executor.submit();
     }
 
-    /// Ends the stream with this status once all in-flight calls are answered. Calls that have not reached the pipeline
+    /// Ends the stream with this status once all in-flight calls are answered. Calls that have not reached the executor
     /// are dropped without effect.
     fn stop(&mut self, status: Status) {
         self.is_stopping = true;
@@ -173,7 +178,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         self.in_flight + self.waiting.len()
     }
 
-    fn accept(&mut self, calls: Vec<Q>) {
+    fn accept(&mut self, calls: Vec<E::Call>) {
         let max = self.limits.calls_max;
         let got = calls.len();
         if got > max {
@@ -188,16 +193,15 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         self.quota.message_received(self.unanswered());
     }
 
-    /// Moves waiting calls to the pipeline while there is room.
+    /// Moves waiting calls to the executor while there is room.
     fn push_waiting(&mut self) {
         let mut now = None;
         while self.has_room() {
             let Some(call) = self.waiting.next() else { break };
-            let (number, call) = (self.decode)(call);
-            match call {
-                Ok(call) => {
-                    self.started.insert(number, (name(&call), *now.get_or_insert_with(Instant::now)));
-                    self.pipeline.push(number, with_defaults(call, self.is_old_client));
+            let (number, name) = self.executor.push(call);
+            match name {
+                Ok(name) => {
+                    self.started.insert(number, (name, *now.get_or_insert_with(Instant::now)));
                     self.in_flight += 1;
                 }
                 Err(error) => {
@@ -214,7 +218,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
             return;
         }
         let mut answered = mem::take(&mut self.answered);
-        if self.pipeline.poll_answers(cx, &mut answered).is_ready() {
+        if self.executor.poll_answers(cx, &mut answered).is_ready() {
             self.quota.calls_answered(answered.len(), self.unanswered());
             self.in_flight = self.in_flight.saturating_sub(answered.len());
             let mut bytes = 0;
@@ -239,23 +243,16 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
     }
 
     /// Queues an answer, and returns its size.
-    fn queue_answer(&mut self, number: u64, result: Result<Answer>) -> usize {
-        let is_write = matches!(result, Ok(Answer::Committed(_) | Answer::Updated(_)));
-        let mut answer = (self.encode)(number, result);
-        let mut len = answer.encoded_len() + ANSWER_OVERHEAD;
-        let max = self.answer_bytes_max;
-        if len > max {
-            answer = (self.encode)(number, Err(too_large(len, max, is_write)));
-            len = answer.encoded_len() + ANSWER_OVERHEAD;
-        }
+    fn queue_answer(&mut self, number: u64, result: Result<E::Answer>) -> usize {
+        let (answer, len) = self.executor.encode(number, result);
         self.queued.push_back(QueuedAnswer { answer, len });
         self.queued_bytes += len;
         len
     }
 
     /// Returns a message with as many answers as fit.
-    fn next_message(&mut self) -> Option<Vec<A>> {
-        let max = self.answer_bytes_max.min(MESSAGE_BYTES_TARGET);
+    fn next_message(&mut self) -> Option<Vec<E::Reply>> {
+        let max = self.executor.message_bytes_max().min(MESSAGE_BYTES_TARGET);
         let mut bytes = 0;
         let mut count = 0;
         for QueuedAnswer { len, .. } in &self.queued {
@@ -285,19 +282,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
     }
 }
 
-/// Describes a call for the log.
-fn name(call: &Call) -> &'static str {
-    match call {
-        Call::GetMany { .. } | Call::ContainsMany { .. } => "get",
-        Call::Page { .. } => "scan",
-        Call::Lookup { .. } => "query",
-        Call::Commit { .. } | Call::Update { .. } => "write",
-        _ => "call",
-    }
-}
-
-impl<Q: Unpin + 'static, A: Message + Unpin> Stream for PipelineStream<Q, A> {
-    type Item = std::result::Result<Vec<A>, Status>;
+impl<E: Executor> Stream for PipelineStream<E> {
+    type Item = std::result::Result<Vec<E::Reply>, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();

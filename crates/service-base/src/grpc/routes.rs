@@ -86,6 +86,7 @@ pub(super) static ROUTES: [Route; 18] = [
         ..Route::new(store_server::SERVICE_NAME, Right::User, serve!(key_value: StoreServer))
     },
     Route {
+        streams: &["Pipeline"],
         needs_leader: true,
         ..Route::new(
             typed_machine_server::SERVICE_NAME,

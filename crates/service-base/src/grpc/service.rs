@@ -116,12 +116,13 @@ pub(crate) async fn serve(
         etcd.iter().for_each(|etcd| etcd.server.stop());
         stop_sender.send_replace(true);
     };
+    let typed = optional.typed.map(|machine| Arc::new(TypedApi::new(machine, limits, stopping.clone())));
     let api = Arc::new(Api {
         maintenance: Arc::new(MaintenanceService::new(access.clone(), Arc::clone(&node), stopping.clone())),
         kv: Arc::new(KvService { kv: access.anyone().kv(), limits, stopping }),
         cluster: Arc::new(ClusterService::new(Arc::clone(&node))),
         standard: Arc::new(StandardServices::new(Arc::clone(&node))),
-        typed: Arc::new(TypedService { api: optional.typed.map(TypedApi::new).map(Arc::new), client: None }),
+        typed: Arc::new(TypedService { api: typed, client: None }),
         cluster_id: node.status().cluster_id,
         access,
         node,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::{
-    Groups, MemoryNetwork, ProblemKind, client::pb::MemberRole, internal::read_backup, level::auth::UserRole,
+    Groups, MemoryNetwork, ProblemKind, client::pb::MemberRole, core, internal::read_backup, level::auth::UserRole,
     testing::TestCluster, typed::TypedError,
 };
 
@@ -101,4 +101,39 @@ async fn c39_member_without_the_store_serves_nobody_and_does_not_let_its_only_vo
     anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
     let refused = connect(&servers[..1], as_user("root")).leave(cluster.node(0).id().0).await.unwrap_err();
     assert!(refused.to_string().contains("only voter"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_member_without_the_store_serves_nobody_while_its_creation_is_unapplied() {
+    let cluster = TestCluster::start_with(2, typed).await;
+    cluster.reconfigure(combined);
+    cluster.restart(0).await;
+    cluster.restart(1).await;
+    add_user(&cluster.node(0), "root", UserRole::Admin).await;
+    // A crash loses the commit index, and without a quorum the node cannot learn it again.
+    cluster.crash(0).await;
+    cluster.crash(1).await;
+    cluster.reconfigure(typed);
+    let node = cluster.restart(1).await;
+    let servers = [grpc().typed::<Counter>().serve(&node).await.unwrap()];
+    let anonymous = counter::<Counter>(&servers, patient().with_deadline(Duration::from_secs(1)));
+    anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_learner_without_the_store_catches_up_before_it_serves() {
+    let cluster = TestCluster::start_with(2, typed).await;
+    let mut learner = cluster.node(0).raft_status().membership.node(cluster.node(1).id()).unwrap().clone();
+    learner.role = core::MemberRole::Learner;
+    cluster.node(0).transfer(Some(cluster.node(0).id())).await.unwrap();
+    cluster.node(0).change_membership(core::MembershipChange { set: vec![learner], remove: vec![] }).await.unwrap();
+    cluster.converge().await;
+    cluster.stop(1).await;
+    cluster.reconfigure(combined);
+    add_user(&cluster.restart(0).await, "root", UserRole::Admin).await;
+    cluster.reconfigure(typed);
+    cluster.delay(1, Duration::from_millis(100));
+    let servers = [grpc().typed::<Counter>().serve(&cluster.restart(1).await).await.unwrap()];
+    let anonymous = counter::<Counter>(&servers, patient().with_deadline(Duration::from_secs(3)));
+    anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
 }

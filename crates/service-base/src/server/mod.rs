@@ -364,7 +364,7 @@ impl Listeners {
         let typed = self.typed.map(|checks| ServedMachine::new(checks, node)).transpose()?;
         let mut ports = Vec::new();
         let mut feed = JoinSet::new();
-        let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed);
+        let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed).await;
         let completeness = access.completeness.clone();
         let key = SigningKey::generate()?;
         let settings = NodeSettings { completeness, token_key: key.public().to_vec(), ..self.settings };

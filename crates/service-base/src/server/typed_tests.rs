@@ -17,6 +17,8 @@ use coracle::{
     testing::TestCluster,
     typed::{ApplyContext, Protocol, RemoteHandle, Typed, TypedError, TypedMachine},
 };
+use futures_util::stream;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 use tonic::{Request, transport::Channel};
 
@@ -240,6 +242,62 @@ async fn c34_large_reply_is_fetched_and_an_oversized_one_reports_its_effect() {
     assert!(matches!(handle.propose(Command::Echo(3 << 20)).await, Err(TypedError::Reply(_))));
     let large = counter::<Other<1>>(&servers, options).propose("x".repeat(3 << 20).into()).await;
     assert!(matches!(large, Err(TypedError::TooLarge { .. })), "{large:?}");
+}
+
+/// Answers each query with this many bytes.
+#[derive(Default, Serialize, Deserialize)]
+struct Padding;
+
+impl TypedMachine for Padding {
+    type Command = ();
+    type Reply = ();
+    type Query = usize;
+    type Answer = String;
+
+    fn apply(&mut self, (): (), _: &mut ApplyContext) {}
+
+    fn query(&self, len: usize) -> String {
+        "x".repeat(len)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c34_slow_reader_gets_more_answers_than_fit_in_the_budget() {
+    const QUERIES: u64 = 200;
+    let padding =
+        |_, builder: coracle::Builder| builder.state_machine(Typed::new(Padding)).state_machine_name("padding");
+    let cluster = TestCluster::start_with(1, padding).await;
+    let servers = serve_all(&cluster, |_| grpc().client_memory(32 << 20).typed::<Padding>()).await;
+    let one_mebibyte = Bytes::from_static(b"\xce\x00\x10\x00\x00");
+    let query = pb::TypedQueryRequest { state_machine: "padding".to_owned(), at: None, query: one_mebibyte };
+    let calls =
+        (0..QUERIES).map(|id| pb::TypedCall { id, request: Some(pb::typed_call::Request::Query(query.clone())) });
+    let requests = stream::iter([pb::TypedPipelineRequest { calls: calls.collect() }]);
+    let mut replies = Raw::connect(&servers[0], "").await.0.pipeline(requests).await.unwrap().into_inner();
+    let mut received = replies.message().await.unwrap().unwrap().replies;
+
+    // An overdrawn budget would close the slow reader's connection.
+    let other = RemoteHandle::<Padding>::new(connect(&servers, patient()), "padding");
+    for _ in 0..QUERIES {
+        assert_eq!(other.query(1).await.unwrap(), "x");
+    }
+    while let Some(message) = replies.message().await.unwrap() {
+        received.extend(message.replies);
+    }
+    received.retain(|reply| reply.encoded_len() > 1 << 20);
+    assert_eq!(received.len() as u64, QUERIES);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c39_open_stream_loses_its_access_with_its_user() {
+    let cluster = TestCluster::start_with(1, combined).await;
+    let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
+    let [anonymous, ada] = [patient(), as_user("ada")].map(|options| counter::<Counter>(&servers, options));
+    anonymous.propose(ADD).await.unwrap();
+    ada.propose(ADD).await.unwrap();
+    add_user(&cluster.node(0), "ada", UserRole::Admin).await;
+    assert!(matches!(anonymous.propose(ADD).await, Err(TypedError::Denied(_))));
+    assert_eq!(ada.propose(ADD).await.unwrap(), "3");
 }
 
 #[tokio::test(flavor = "multi_thread")]

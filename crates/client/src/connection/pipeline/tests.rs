@@ -1,20 +1,26 @@
 //! Tests for a stream's call queue.
 
 use super::*;
+use crate::{
+    connection::ClusterChannel,
+    pb::{self, key_value_store_client::KeyValueStoreClient, pipeline_call::Request},
+};
 
-fn push(stream: &Arc<CallStream>, len: usize) -> Option<PendingCall> {
+type Stub = KeyValueStoreClient<ClusterChannel>;
+
+fn push(stream: &Arc<CallStream<Stub>>, len: usize) -> Option<PendingCall<Stub>> {
     stream.push(Request::Transact(pb::TransactRequest::default()), len)
 }
 
 /// Returns the queued call numbers, and the calls' total size.
-fn queued(stream: &CallStream) -> (Vec<u64>, usize) {
+fn queued(stream: &CallStream<Stub>) -> (Vec<u64>, usize) {
     let calls = stream.calls.lock();
     (calls.queue.iter().map(|queued| queued.number).collect(), calls.queue_bytes)
 }
 
 #[test]
 fn cancelled_calls_leave_the_queue() {
-    let stream = Arc::new(CallStream::default());
+    let stream = Arc::new(CallStream::new());
     let mut pending: Vec<_> = (0..6).map(|_| push(&stream, 100)).collect();
     // A call can be cancelled mid-queue, and also after others were sent.
     pending.remove(4);
@@ -30,7 +36,7 @@ fn cancelled_calls_leave_the_queue() {
 #[test]
 fn queue_is_limited() {
     for (len, max) in [(0, QUEUE_CALLS_MAX), (CALL_BYTES_MAX, QUEUE_BYTES_MAX / CALL_BYTES_MAX)] {
-        let stream = Arc::new(CallStream::default());
+        let stream = Arc::new(CallStream::new());
         let mut pending: Vec<_> = (0..max).map(|_| push(&stream, len).expect("the queue has room")).collect();
         assert!(push(&stream, len).is_none());
         pending.truncate(max - 1);
