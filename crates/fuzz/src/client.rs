@@ -1,10 +1,12 @@
-//! Messages of the gRPC service `Kv` between clients and nodes, and errors.
+//! Messages of the gRPC services `Kv` and `TypedMachine` between clients and nodes, and errors.
 
 use bytes::Bytes;
 use coracle_client::{
     Refusal, RefusalKind,
-    pb::{self, call::Call as PbCall},
-    status, wire,
+    pb::{self, call::Call as PbCall, typed_call::Request},
+    status,
+    typed::internal::{consistency_from_wire, key_from_wire, outcome_from_wire, outcome_to_wire},
+    wire,
 };
 use coracle_level::{
     Error, ReadAt, Revision, Value, Versioned,
@@ -21,7 +23,7 @@ use crate::source::Source;
 /// encoded again.
 pub(crate) fn messages(data: &[u8]) {
     let mut source = Source::new(data);
-    match source.below(9) {
+    match source.below(11) {
         0 => commit(source.rest()),
         1 => page_request(source.rest()),
         2 => read_at(source.rest()),
@@ -30,7 +32,9 @@ pub(crate) fn messages(data: &[u8]) {
         5 => round_trip(source.rest(), wire::committed_from_wire, wire::committed_to_wire),
         6 => failure(source.rest()),
         7 => drop(pb::StatusResponse::decode(source.rest())),
-        _ => call(source.rest()),
+        8 => call(source.rest()),
+        9 => typed_calls(source.rest()),
+        _ => typed_response(source.rest()),
     }
 }
 
@@ -72,6 +76,29 @@ fn call_to_wire(call: Call) -> PbCall {
         }
         Call::Page { at, scan } => PbCall::Page(wire::scan_to_wire(at, scan).unwrap_or_default()),
         other => panic!("the service `Kv` has no such call: {other:?}"),
+    }
+}
+
+fn typed_calls(data: &[u8]) {
+    let Ok(message) = pb::TypedPipelineRequest::decode(data) else { return };
+    for request in message.calls.into_iter().filter_map(|call| call.request) {
+        if let Request::Propose(propose) = &request {
+            let sequence = key_from_wire(propose.idempotency_key).ok().map(|key| key.sequence);
+            assert_eq!(sequence, propose.idempotency_key.map(|key| key.sequence));
+        }
+        if let Request::Query(query) = request
+            && consistency_from_wire(query.at).is_ok()
+        {
+            assert!(!matches!(wire::read_at_from_wire(query.at), Ok(ReadAt::Revision(_)) | Err(_)));
+        }
+    }
+}
+
+fn typed_response(data: &[u8]) {
+    let Ok(response) = pb::TypedResponse::decode(data) else { return };
+    match outcome_to_wire(outcome_from_wire(response.clone())) {
+        Ok(again) => assert_eq!(again, response),
+        Err(error) => assert!(response.outcome.is_none(), "{error}"),
     }
 }
 
@@ -136,7 +163,17 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Call::ContainsMany { at: ReadAt::Lease, keys: vec![key(), Bytes::new()] },
     ];
     let calls = calls.map(|call| of(8, &pb::Call { number: 1, call: Some(call_to_wire(call)) }));
-    messages.into_iter().chain(failures).chain(calls).collect()
+    messages.into_iter().chain(failures).chain(calls).chain(typed_seeds()).collect()
+}
+
+fn typed_seeds() -> [Vec<u8>; 2] {
+    let idempotency_key = Some(pb::IdempotencyKey { session: 1, sequence: 2, floor: 1 });
+    let propose = pb::TypedProposeRequest { idempotency_key, version: 1, ..Default::default() };
+    let query = pb::TypedQueryRequest { at: wire::read_at_to_wire(ReadAt::Lease).ok(), ..Default::default() };
+    let requests = [Request::Propose(propose), Request::Query(query)];
+    let calls = requests.map(|request| pb::TypedCall { id: 1, request: Some(request) }).into();
+    let response = outcome_to_wire(Ok(Bytes::from_static(b"reply"))).unwrap_or_default();
+    [of(9, &pb::TypedPipelineRequest { calls }), of(10, &response)]
 }
 
 /// Returns an input of a target whose first byte selects the type.

@@ -5,6 +5,7 @@
 //! in that crate's module `fuzzing`, behind the feature of the same name.
 
 mod addresses;
+mod backups;
 mod client;
 mod cluster;
 mod consensus;
@@ -35,6 +36,7 @@ pub struct Target {
 /// All targets.
 pub const TARGETS: &[Target] = &[
     Target { name: "address", body: addresses::address, seeds: addresses::address_seeds },
+    Target { name: "backup", body: backups::backup, seeds: backups::seeds },
     Target { name: "client_messages", body: client::messages, seeds: client::seeds },
     Target { name: "core_cluster", body: cluster::cluster, seeds: cluster::cluster_seeds },
     Target { name: "core_entries", body: consensus::entries, seeds: consensus::entries_seeds },

@@ -13,7 +13,7 @@ use coracle_level::{
 use coracle_storage::{StateMachine, StorageError};
 use coracle_typed::{
     internal::{Dump, Encoding, Fixture, reencode},
-    wire::{Command, Query, Response},
+    wire::{Cap, Command, Query, Response},
 };
 use serde::{Deserialize, Serialize};
 
@@ -154,12 +154,17 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         commands.chain([Command::Initialize(Index(3), initial).encode(), Command::Declare(initial).encode()]);
     let touch = Command::Touch(IdempotencyKey { session: SessionId(6), sequence: 1, floor: 0 });
     let store = Membership::of_voters([NodeId(1)]).encode();
-    let commands = commands.chain([touch.encode_for(Some(UserId(7))), Command::CreateStore(&store).encode()]);
+    let commands = commands.chain([
+        touch.encode_for(Some(UserId(7))),
+        Command::CreateStore(&store).encode(),
+        Command::ClearOffers.encode(),
+    ]);
     let value = encoded(Encoding::Lossless);
     let queries = [Query::Ask(&value), Query::Reply(SessionId(2), 1), Query::Ineffective(Index(1), Index(9))];
     let mut seeds = vec![(0, value.clone()), (0, encoded(Encoding::Legacy))];
     seeds.extend(commands.map(|command| (1, command.to_vec())));
     seeds.extend(queries.map(|query| (2, query.encode().to_vec())));
+    seeds.push((2, Cap(2).encode(&Query::Ask(&value).encode()).to_vec()));
     seeds.extend([(3, fixture.snapshot.to_vec()), (4, fixture.encode())]);
     seeds.into_iter().map(|(which, bytes)| [vec![which], bytes].concat()).collect()
 }
