@@ -13,7 +13,7 @@ use coracle::{
     },
     level::{Error, ReadAt, store::Kv},
 };
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, join_all, select, select_ok};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -64,6 +64,12 @@ async fn wait_for_quorum(client: &Client, wait_max: Duration) -> Outcome {
         match client.data_size().await {
             Ok(_) => Ok(()),
             Err(ClusterError::Call(Error::Unsupported(_))) => {
+                // A typed state machine has no data size, and may have no keys either.
+                let endpoints = client.endpoints();
+                let reads = endpoints.iter().map(|endpoint| Box::pin(client.check_reads(endpoint)));
+                if !endpoints.is_empty() && select_ok(reads).await.is_ok() {
+                    return Ok(());
+                }
                 client.contains_many(ReadAt::Linearizable, Vec::new()).await.map(drop).map_err(Failure::from)
             }
             Err(error) => Err(error.into()),

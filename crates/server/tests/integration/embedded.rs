@@ -295,3 +295,22 @@ fn tls_and_users_protect_every_port_of_an_embedded_node() {
     assert_response(send(connect(http), "GET /metrics", &bearer), 401, "requires TLS");
     assert_response(send(connect(http), "GET /health/live", ""), 200, "ok");
 }
+
+#[test]
+fn health_passes_throughout_the_adoption_of_the_store() {
+    let runtime = Runtime::new().unwrap();
+    let (_cluster, servers) = runtime.block_on(async {
+        let configure = |index, builder: coracle::Builder| {
+            builder.state_machine(Typed::new(Counter::default())).key_value_store(index == 1)
+        };
+        let cluster = coracle::testing::TestCluster::start_with(2, configure).await;
+        let mut servers = Vec::new();
+        for node in cluster.nodes() {
+            servers.push(Server::builder().grpc(ANY_PORT).serve(&node).await.unwrap());
+        }
+        (cluster, servers)
+    });
+    for server in &servers {
+        assert!(ok(server.address(Port::Grpc).unwrap(), &["health"]).starts_with("healthy"));
+    }
+}

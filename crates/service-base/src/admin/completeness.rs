@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use coracle::{
-    Node, NodeRole,
+    Node, NodeRole, Problem, ProblemKind,
     core::Index,
     internal::StoreState,
     level::{Error, ReadAt, Result, wire::is_user_command},
@@ -30,8 +30,8 @@ const WAITING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Longer, because each check may read the end of the log.
 const INCOMPLETE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) const INCOMPLETE: &str =
-    "this node has not caught up with its cluster, so it cannot authenticate clients yet";
+const INCOMPLETE: &str = "this node has not caught up with its cluster, so it cannot authenticate clients yet";
+const LACKS_STORE: &str = "this node does not run its cluster's key-value store, so it cannot authenticate clients";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Table {
@@ -123,7 +123,18 @@ impl Completeness {
             return Ok(());
         }
         let _ = self.table.clone().wait_for(|table| *table != Table::Awaited).await;
-        if self.is_complete() { Ok(()) } else { Err(Error::Unavailable(INCOMPLETE.to_owned())) }
+        if self.is_complete() { Ok(()) } else { Err(Error::Unavailable(self.problem().cause)) }
+    }
+
+    /// Describes why the table is not complete.
+    pub(super) fn problem(&self) -> Problem {
+        let lacks_store =
+            |node: &Node| matches!(StoreState::of(node), StoreState::Joining) && node.kv().users().is_none();
+        let (cause, step) = match self.node.as_ref().is_some_and(lacks_store) {
+            true => (LACKS_STORE, "Restart it with `key_value_store(true)`."),
+            false => (INCOMPLETE, "Wait for it to catch up, and check that the cluster has a leader."),
+        };
+        Problem::critical(ProblemKind::UsersUnknown, cause, step)
     }
 }
 

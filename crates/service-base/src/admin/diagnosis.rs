@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use coracle::{
-    Diagnosis, Metric, Problem, ProblemKind, Samples, Severity,
+    Diagnosis, Metric, ProblemKind, Samples, Severity,
     client::pb,
     core::NodeId,
     internal::certificate_problem,
@@ -11,7 +11,7 @@ use coracle::{
 };
 use tokio::time::sleep;
 
-use super::{LocalNode, completeness::INCOMPLETE};
+use super::LocalNode;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The problems that are a lack of progress, so that no event logs them.
@@ -59,8 +59,7 @@ impl LocalNode {
         diagnosis.problems.retain(|problem| problem.kind != ProblemKind::Certificate);
         diagnosis.extend(self.certificate_expiry().and_then(certificate_problem));
         if !self.settings.completeness.is_complete() {
-            let step = "Wait for it to catch up, and check that the cluster has a leader.";
-            diagnosis.extend([Problem::critical(ProblemKind::UsersUnknown, INCOMPLETE, step)]);
+            diagnosis.extend([self.settings.completeness.problem()]);
         }
         for problem in &mut diagnosis.problems {
             if let Some(member) = problem.member

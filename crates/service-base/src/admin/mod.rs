@@ -225,10 +225,12 @@ impl NodeControl for LocalNode {
 
     async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error> {
         let no_quorum = |error: RequestError| Error::Unavailable(format!("cannot read the typed state: {error}"));
-        if linearizable
-            && !matches!(StoreState::confirmed(&self.node).await.map_err(no_quorum)?, StoreState::NotCreated)
-        {
-            self.node.kv().get_many(ReadAt::Linearizable, Vec::new()).await?;
+        if linearizable {
+            let state = StoreState::confirmed(&self.node).await.map_err(no_quorum)?;
+            let is_only_typed = StoreState::can_be_beside(&self.node) && self.node.kv().users().is_none();
+            if !is_only_typed && !matches!(state, StoreState::NotCreated) {
+                self.node.kv().get_many(ReadAt::Linearizable, Vec::new()).await?;
+            }
         }
         let data = self.node.data_size().map(|data| pb::DataUsage {
             bytes: data.bytes,

@@ -98,7 +98,8 @@ async fn c39_member_without_the_store_serves_nobody_and_does_not_let_its_only_vo
     cluster.node(1).typed::<Counter>().unwrap().query(()).await.unwrap();
     let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
     let anonymous = counter::<Counter>(&servers[1..], patient().with_deadline(Duration::from_secs(1)));
-    anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
+    let refused = anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
+    assert!(refused.to_string().contains("does not run its cluster's key-value store"), "{refused}");
     let refused = connect(&servers[..1], as_user("root")).leave(cluster.node(0).id().0).await.unwrap_err();
     assert!(refused.to_string().contains("only voter"), "{refused}");
 }
@@ -109,6 +110,7 @@ async fn c39_member_without_the_store_serves_nobody_while_its_creation_is_unappl
     cluster.reconfigure(combined);
     cluster.restart(0).await;
     cluster.restart(1).await;
+    cluster.converge().await;
     add_user(&cluster.node(0), "root", UserRole::Admin).await;
     // A crash loses the commit index, and without a quorum the node cannot learn it again.
     cluster.crash(0).await;
@@ -116,7 +118,8 @@ async fn c39_member_without_the_store_serves_nobody_while_its_creation_is_unappl
     cluster.reconfigure(typed);
     let node = cluster.restart(1).await;
     let servers = [grpc().typed::<Counter>().serve(&node).await.unwrap()];
-    let anonymous = counter::<Counter>(&servers, patient().with_deadline(Duration::from_secs(1)));
+    // The node looks for a leader first.
+    let anonymous = counter::<Counter>(&servers, patient().with_deadline(Duration::from_secs(5)));
     anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
 }
 
@@ -130,7 +133,9 @@ async fn c39_learner_without_the_store_catches_up_before_it_serves() {
     cluster.converge().await;
     cluster.stop(1).await;
     cluster.reconfigure(combined);
-    add_user(&cluster.restart(0).await, "root", UserRole::Admin).await;
+    let voter = cluster.restart(0).await;
+    cluster.wait_until("the store's creation", async || voter.db().get("key").await.is_ok()).await;
+    add_user(&voter, "root", UserRole::Admin).await;
     cluster.reconfigure(typed);
     cluster.delay(1, Duration::from_millis(100));
     let servers = [grpc().typed::<Counter>().serve(&cluster.restart(1).await).await.unwrap()];
