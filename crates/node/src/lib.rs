@@ -121,6 +121,6 @@ pub mod internal {
     pub use crate::{
         bootstrap::{FirstEntry, side_log::contradicted_by},
         companion::start_companion,
-        handle::other_groups::OtherGroups,
+        handle::{other_groups::OtherGroups, subscription::read_entries},
     };
 }

@@ -248,6 +248,8 @@ pub struct StartOptions {
     /// Whether a node without data replaces the member at its address, and whether this node allows that as the leader.
     /// Requires [`BootstrapMode::Peers`] or [`BootstrapMode::Join`] with another node. Default: `false`.
     pub replace_wiped: bool,
+    /// Keeps log entries for an archive. The `coracle` crate sets it. Default: none.
+    pub log_hold: Option<coracle_replica::internal::LogHold>,
     /// Rejects the bytes that the state machine would not accept as a command.
     #[doc(hidden)]
     pub command_check: Option<CommandCheck>,

@@ -62,6 +62,7 @@ mod joining;
 mod latency;
 mod loaded_state;
 mod log_clock;
+mod log_hold;
 mod log_size;
 mod log_worker;
 mod long_query;
@@ -116,4 +117,6 @@ pub use tombstone::{Tombstone, TombstoneError};
 #[doc(hidden)]
 pub mod internal {
     pub mod probes;
+
+    pub use crate::log_hold::LogHold;
 }

@@ -116,6 +116,20 @@ impl Node {
     }
 }
 
+/// Reads the first few applied entries in a range, including those without a command. Waits for the first one to be
+/// applied, without keeping the node running.
+pub fn read_entries(
+    node: &Node,
+    from: Index,
+    to: Index,
+) -> impl Future<Output = Result<Vec<EntryBatch>, SubscriptionError>> + Send + use<> {
+    let mut reader = node.reader(from);
+    async move {
+        coop::consume_budget().await;
+        Ok(reader.read().await?.iter().filter_map(|batch| batch.slice(from, to)).collect())
+    }
+}
+
 /// A stream of committed commands, created by [`Node::subscribe`]. It ends after its first error, and never without
 /// one.
 #[must_use = "a subscription does nothing until it is polled"]

@@ -149,6 +149,8 @@ pub enum ProblemKind {
     StoreIncomplete,
     /// Another group in this process has no leader.
     OtherGroup,
+    /// The leader's archive is behind, or holds another cluster's history under the same ID.
+    Archive,
     /// The data has reached the quota.
     Quota,
     /// The disk is down to its reserve.
@@ -191,6 +193,7 @@ impl ProblemKind {
             ProblemKind::MemberBehind => "member-behind",
             ProblemKind::StoreIncomplete => "store-incomplete",
             ProblemKind::OtherGroup => "other-group",
+            ProblemKind::Archive => "archive",
             ProblemKind::Quota => "quota",
             ProblemKind::DiskReserve => "disk-reserve",
             ProblemKind::SnapshotRoom => "snapshot-room",

@@ -6,14 +6,17 @@ use coracle_core::{Bug, Event, Index, Input as RaftInput, RejectReason, Snapshot
 use coracle_storage::Applied;
 
 use super::{Replica, change::SnapshotRequests};
-use crate::{Effect, LogUse, RequestError, Start, StateEffect, internal::probes, log_size::LogSize, streams::STREAMED};
+use crate::{
+    Effect, LogUse, RequestError, Start, StateEffect, internal::probes, log_hold::LogHold, log_size::LogSize,
+    streams::STREAMED,
+};
 
 /// Factor on the log's limits while a snapshot is being sent to a peer. A new snapshot would replace the one in
 /// transfer.
 const TRANSFER_FACTOR: u64 = 4;
 /// Maximum length of the log, as a multiple of `log_entries_max`, before a state in memory gets a new snapshot however
 /// large it is. Each entry takes about a hundred bytes of memory, and is applied again at the next start.
-const ENTRIES_FACTOR: u64 = 16;
+pub(super) const ENTRIES_FACTOR: u64 = 16;
 /// After a compaction, the log has to grow by its limits divided by this number before the next attempt. Otherwise an
 /// attempt without effect would be repeated at once.
 const PACE: u64 = 8;
@@ -33,6 +36,8 @@ pub(super) struct Compaction {
     pub(super) is_durable: bool,
     /// Operators' requests for a snapshot.
     pub(super) requests: SnapshotRequests,
+    /// The entries that an archive still needs, if the node has one.
+    pub(super) hold: Option<LogHold>,
     /// Work in progress.
     activity: Activity,
     /// Whether something has changed since the limits were last checked.
@@ -73,6 +78,7 @@ impl Compaction {
             newest: start.snapshot.clone(),
             is_durable: start.is_durable,
             requests: SnapshotRequests::default(),
+            hold: None,
             activity: Activity::Nothing,
             is_due: true,
             last_attempt: (Index::ZERO, 0),
@@ -171,6 +177,9 @@ impl Replica {
             return;
         }
         self.compaction.last_attempt = (self.applying.applied.applied, self.compaction.log.appended());
+        if self.is_mostly_held() {
+            return;
+        }
         if self.options.raft.has_bug(Bug::CompactUnflushed) {
             self.compact_if_needed();
         } else if self.compaction.is_durable {
@@ -451,7 +460,7 @@ impl Replica {
         }
         let floor = self.sending.floor(self.now).unwrap_or(flushed);
         probes::LOG_KEPT_FOR_PEER.reach_if(floor < wanted.min(flushed));
-        let up_to = wanted.min(flushed).min(floor);
+        let up_to = wanted.min(flushed).min(floor).min(self.hold_floor());
         if up_to > self.compaction.base_index {
             self.step_core(RaftInput::Compact { up_to });
         }

@@ -33,6 +33,7 @@ mod delay;
 mod format;
 mod forward;
 mod hibernation;
+mod hold;
 mod log_time;
 mod pinned;
 mod proposals;

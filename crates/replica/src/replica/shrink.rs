@@ -34,7 +34,9 @@ impl Replica {
         if !self.compaction.is_idle() || self.is_behind_log() || !self.sending.is_idle(self.now) {
             return;
         }
-        let is_log_oversized = self.is_log_oversized();
+        // The timer is set again, so an idle replica shrinks its log once the hold has moved on.
+        let is_held = self.hold_floor() < self.applying.applied.applied.prev();
+        let is_log_oversized = self.is_log_oversized() && !is_held;
         if self.is_snapshot_oversized() || (is_log_oversized && !self.compaction.is_durable) {
             self.take_snapshot();
         } else if is_log_oversized {

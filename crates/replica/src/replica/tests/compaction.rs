@@ -199,3 +199,39 @@ fn snapshot_on_demand_compacts_the_log() {
         assert!(cluster.run_until(SECOND, |cluster| cluster.log(NodeId(1)).base().index >= Index(45)));
     }
 }
+
+#[test]
+fn c07_hold_keeps_the_log_up_to_a_limit() {
+    for is_durable in [false, true] {
+        let mut cluster = Cluster::new(1, is_durable, 14, small_log);
+        let id = cluster.elect();
+        let hold = crate::internal::LogHold::default();
+        hold.keep_after(Index(30));
+        cluster.call(id, |replica| replica.set_log_hold(hold.clone()));
+        write_one_by_one(&mut cluster, id, 200);
+        assert!(cluster.log(id).base().index <= Index(30), "{}", cluster.log(id).base().index);
+        // The hold keeps up to 320 entries.
+        write_one_by_one(&mut cluster, id, 800);
+        assert!((300..=690).contains(&cluster.log(id).base().index.0), "{}", cluster.log(id).base().index);
+        hold.keep_after(Index::MAX);
+        write_one_by_one(&mut cluster, id, 400);
+        assert!(cluster.log(id).base().index > Index(1090), "{}", cluster.log(id).base().index);
+    }
+}
+
+#[test]
+fn held_log_is_shrunk_only_once_the_hold_has_moved() {
+    let limits = |options: &mut ReplicaOptions| (options.log_bytes_max, options.log_entries_kept) = (1 << 20, 0);
+    let mut cluster = Cluster::new(1, false, 14, limits);
+    let id = cluster.elect();
+    let hold = crate::internal::LogHold::default();
+    cluster.call(id, |replica| replica.set_log_hold(hold.clone()));
+    for (request, command) in [(1, vec![0; 200_000].into()), (2, "clear".into())] {
+        cluster.input(id, Input::Propose { request: RequestId(request), command });
+        cluster.wait_for(&[RequestId(request)]);
+    }
+    cluster.run_for(60 * SECOND);
+    assert_eq!(cluster.replica(id).compaction.newest, None);
+    hold.keep_after(Index::MAX);
+    assert!(cluster.run_until(20 * SECOND, |cluster| cluster.replica(id).compaction.log.bytes() < 1000));
+}
