@@ -191,6 +191,7 @@ impl Builder {
             new_store,
             space,
             beside,
+            archiver: settings.archiver,
         })
     }
 }

@@ -328,6 +328,9 @@ impl GroupBuilder {
         let transport = process.binds.as_deref().map(|(_, transport)| transport.clone()).unwrap_or_default();
         let node = process.groups.start_with(options, start, machine).await?;
         let node = Node::new(node, changes, kv, space, transport, None);
+        if let Some(archiver) = settings.archiver {
+            archiver.start(&node, node.downgrade());
+        }
         let node = Box::pin(node.finish_start(settings.waits_for_replay)).await?;
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);

@@ -47,6 +47,7 @@
 //! | Run many Raft groups in one process | [`Groups`] |
 //! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::custom_transport`] |
 //! | Back up, restore, or recover from quorum loss | [`Node::backup`] and [`Recovery`] |
+//! | Back up continuously, and restore to any second | [`Builder::archive`] |
 //! | Stream committed commands to another system | [`subscribe`](coracle_node::Node::subscribe) |
 //!
 //! # Serving clients
@@ -75,6 +76,7 @@
 //! To leave sled out of your build, set `default-features = false` and enable `file-redb` and `tcp`. Such a build
 //! refuses to open a directory that still holds sled data, and leaves it untouched.
 
+mod archive;
 mod builder;
 mod combined;
 mod compare;
@@ -117,6 +119,7 @@ pub mod prelude;
 pub mod testing;
 pub mod typed;
 
+pub use archive::ArchiveStatus;
 pub use builder::Builder;
 pub use compat::*;
 pub use error::BuildError;
@@ -168,9 +171,13 @@ pub use coracle_transport_tcp::{StreamTransport, TcpOptions};
 pub mod internal {
     pub mod probes;
 
-    pub use coracle_node::internal::OtherGroups;
+    pub use coracle_node::{
+        Node as GroupNode, StoredSnapshots,
+        internal::{OtherGroups, read_entries},
+    };
 
     pub use crate::{
+        archive::{ArchivedGroup, Archiver},
         combined::StoreState,
         compare::is_store_comparing,
         diagnosis::certificate_problem,

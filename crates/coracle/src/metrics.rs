@@ -106,6 +106,7 @@ impl Node {
         let watches = self.parts.local.as_ref().and_then(|kv| Some(kv.changes.as_ref()?.watch_count() as f64));
         metrics.extend(watches.map(|count| Metric::gauge("coracle_watches", "Open watches on this node.", count)));
         metrics.extend(self.comparison_metrics());
+        metrics.extend(self.archive_metric());
         metrics.extend(self.typed_link().map(|link| {
             let is_held = self.is_snapshot_refused() || link.status().borrow().held.is_some();
             let help = "Whether a typed state machine keeps the log from being compacted, to avoid losing data.";

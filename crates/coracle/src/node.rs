@@ -18,6 +18,7 @@ use coracle_typed::internal::Link;
 
 use crate::{
     Builder, LocalKv, TransportOptions,
+    archive::SharedStatus,
     combined::{CombinedKv, CombinedStore},
     compare,
     machine::MachineChanges,
@@ -50,6 +51,7 @@ pub(crate) struct NodeParts {
     pub(crate) typed: Option<Arc<TypedClient>>,
     /// The key-value store, if it runs beside a typed state machine.
     pub(crate) combined: Option<Arc<CombinedStore>>,
+    pub(crate) archive: SharedStatus,
     transport: TransportOptions,
 }
 
@@ -140,6 +142,7 @@ impl Node {
             comparisons,
             typed,
             combined,
+            archive: SharedStatus::default(),
             transport,
         };
         Node { parts: Arc::new(parts) }

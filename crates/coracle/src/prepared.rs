@@ -9,8 +9,8 @@ use coracle_transport::Transport;
 use futures_util::future::BoxFuture;
 
 use crate::{
-    BuildError, Node, StorageUrl, TransportOptions, combined::PreparedStore, machine::Machine, node::KvOptions,
-    space::Space,
+    BuildError, Node, StorageUrl, TransportOptions, archive::PreparedArchiver, combined::PreparedStore,
+    machine::Machine, node::KvOptions, space::Space,
 };
 
 /// A node that has opened its store but is not listening yet. Returned by
@@ -34,6 +34,7 @@ pub struct PreparedNode {
     pub(crate) space: Arc<Space>,
     /// The key-value store, if it runs beside a typed state machine.
     pub(crate) beside: Option<PreparedStore>,
+    pub(crate) archiver: Option<PreparedArchiver>,
 }
 
 impl PreparedNode {
@@ -69,7 +70,8 @@ impl PreparedNode {
             waits_for_replay,
             new_store,
             space,
-            beside,
+            mut beside,
+            archiver,
         } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
         let Machine { machine, changes, .. } = machine.on_node(id);
@@ -81,6 +83,12 @@ impl PreparedNode {
         }
         let combined = beside.as_ref().map(|store| store.combined.clone());
         let node = Node::new(node, changes, kv.clone(), space, transport_options, combined);
+        if let Some(archiver) = archiver {
+            if let Some(store) = &mut beside {
+                store.archive_beside(&archiver);
+            }
+            archiver.start(&node, node.downgrade());
+        }
         if let Some(store) = beside {
             Box::pin(store.start(&node, kv, waits_for_replay)).await?;
         }

@@ -11,6 +11,7 @@ use coracle_transport::{Address, AddressError, Transport};
 
 use crate::{
     BuildError, StorageUrl, StorageUrlError, StoreOptions,
+    archive::PreparedArchiver,
     machine::Machine,
     node::KvOptions,
     open::{CustomTransport, GivenStore, TransportOptions},
@@ -40,6 +41,7 @@ pub(crate) struct GroupSettings {
     /// `None` leaves the lease duration in the options alone.
     pub(crate) lease_reads: Option<bool>,
     pub(crate) waits_for_replay: bool,
+    pub(crate) archiver: Option<PreparedArchiver>,
 }
 
 impl GroupSettings {
@@ -61,6 +63,7 @@ impl Default for GroupSettings {
             start: StartOptions::default(),
             lease_reads: None,
             waits_for_replay: false,
+            archiver: None,
         }
     }
 }
@@ -374,6 +377,14 @@ macro_rules! group_setters {
             session_limits: coracle_level::store::SessionLimits,
         ) -> Self {
             (self.group.kv.limits, self.group.kv.session_limits) = (limits, session_limits);
+            self
+        }
+
+        /// Copies snapshots and the log to an `Archive` from the `coracle-archive` crate, from which the state at any
+        /// second can be restored. Give every member the same archive; the leader writes it. Default: none.
+        pub fn archive(mut self, archive: impl $crate::internal::Archiver) -> Self {
+            let archive = std::sync::Arc::new(archive);
+            self.group.archiver = Some($crate::archive::PreparedArchiver::new(archive, &mut self.group.start));
             self
         }
 

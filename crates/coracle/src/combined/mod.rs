@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::{kv::CombinedKv, reports::merge_comparisons};
 use crate::{
     BuildError, Node, TransportOptions,
+    archive::PreparedArchiver,
     machine::{Machine, MachineChanges},
     node::KvOptions,
     space::{Space, Volume},
@@ -145,6 +146,7 @@ pub(crate) struct PreparedStore {
     is_new_node: bool,
     /// The time that a successor has to become a voter, or `None` if this node replaces no member.
     replacement_timeout: Option<Duration>,
+    archiver: Option<PreparedArchiver>,
 }
 
 impl PreparedStore {
@@ -186,12 +188,28 @@ impl PreparedStore {
             replacement_timeout: main_start
                 .replace_wiped
                 .then(|| main_start.bootstrap_timeout.unwrap_or(Duration::MAX)),
+            archiver: None,
         }))
+    }
+
+    /// Makes the store use the main group's archive.
+    pub(crate) fn archive_beside(&mut self, main: &PreparedArchiver) {
+        self.archiver = Some(main.beside(&mut self.start));
     }
 
     /// Starts the group. Without data, that continues in the background until the cluster has a store for this node.
     pub(crate) async fn start(self, main: &Node, options: KvOptions, waits_for_replay: bool) -> Result<(), BuildError> {
-        let PreparedStore { combined, group, machine, start, space, has_data, is_new_node, replacement_timeout } = self;
+        let PreparedStore {
+            combined,
+            group,
+            machine,
+            start,
+            space,
+            has_data,
+            is_new_node,
+            replacement_timeout,
+            archiver,
+        } = self;
         let Machine { machine, changes, .. } = machine.on_node(main.id());
         let first_entry = Box::pin(creation::first_entry(main.downgrade(), combined.link.clone()));
         let starting = start_companion(main, group, start, machine, first_entry);
@@ -200,6 +218,9 @@ impl PreparedStore {
             let combined = combined.clone();
             async move {
                 let store = Node::new(starting.await?, changes, options, space, TransportOptions::default(), None);
+                if let Some(archiver) = archiver {
+                    archiver.start(&store, main.clone());
+                }
                 tokio::spawn(follow::run(main, store.clone()));
                 Ok::<_, StartError>(combined.node.get_or_init(|| store).clone())
             }

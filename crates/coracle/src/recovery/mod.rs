@@ -13,6 +13,7 @@ mod replay;
 mod restore;
 #[cfg(feature = "file-redb")]
 mod salvage;
+mod staged;
 mod stopped_node;
 mod swap;
 
@@ -28,6 +29,7 @@ pub(crate) mod internal {
         format::{BackupContents, read_backup},
         pending::PendingRestore,
         rename::is_mount_point,
+        staged::{SnapshotOrigin, StagedState},
         swap::DirectorySwap,
     };
 }
