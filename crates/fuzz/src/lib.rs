@@ -36,6 +36,11 @@ pub struct Target {
 /// All targets.
 pub const TARGETS: &[Target] = &[
     Target { name: "address", body: addresses::address, seeds: addresses::address_seeds },
+    Target {
+        name: "archive",
+        body: coracle_archive::internal::check_object,
+        seeds: coracle_archive::internal::object_seeds,
+    },
     Target { name: "backup", body: backups::backup, seeds: backups::seeds },
     Target { name: "client_messages", body: client::messages, seeds: client::seeds },
     Target { name: "core_cluster", body: cluster::cluster, seeds: cluster::cluster_seeds },

@@ -1,0 +1,86 @@
+//! Errors from reading an archive.
+
+use std::{io, ops::RangeInclusive};
+
+use coracle::{RecoveryError, core::Index, storage::MachineId};
+
+use crate::{TimelineId, Until};
+
+/// Error from reading an [`Archive`](crate::Archive).
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ArchiveError {
+    /// The object store has failed.
+    #[error("cannot {operation}: {source}")]
+    Store {
+        /// The operation and its object.
+        operation: String,
+        /// The store's error.
+        source: io::Error,
+    },
+    /// An object is missing, truncated or corrupt, or holds another object's content.
+    #[error("damaged archive: {name}: {what}")]
+    Damaged {
+        /// The object's name.
+        name: String,
+        /// The problem.
+        what: String,
+    },
+    /// A newer version wrote an object.
+    #[error("unsupported archive version {found} in {name}; use the version of Coracle that wrote it")]
+    Version {
+        /// The object's name.
+        name: String,
+        /// The object's version.
+        found: u8,
+    },
+    /// The archive has no timeline, or lacks the requested one.
+    #[error("the archive has no {}", requested.map_or("data".to_owned(), |id| format!("timeline {id}")))]
+    NotFound {
+        /// The requested timeline.
+        requested: Option<TimelineId>,
+    },
+    /// The typed state has a key-value store beside it, which the archive lacks.
+    #[error("the archive lacks the key-value store that belongs to this typed state")]
+    StoreMissing,
+    /// The archive holds several clusters or histories, and none was chosen.
+    #[error("the archive has several timelines; choose one of {}", list(timelines))]
+    Ambiguous {
+        /// The candidates.
+        timelines: Vec<TimelineId>,
+    },
+    /// The target is before the first snapshot, in a gap, or after the last archived write.
+    #[error("cannot restore {target}: timeline {timeline} covers {covered}")]
+    Unreachable {
+        /// The target.
+        target: Until,
+        /// The timeline.
+        timeline: TimelineId,
+        /// A description of the points that can be restored.
+        covered: String,
+    },
+    /// The archive has the entries around a time, but cannot tell which of them precede it. A node has restarted before
+    /// it could upload their times, or a leader's clock has jumped.
+    #[error("cannot restore {target}: the archive has no reliable times for indexes {} to {}", indexes.start(), indexes.end())]
+    UnknownTime {
+        /// The target.
+        target: Until,
+        /// The entries in question, each of which can be restored by its index.
+        indexes: RangeInclusive<Index>,
+    },
+    /// The timeline belongs to a different kind of state machine.
+    #[error("the archive belongs to {found}, not {expected}; its application must replay it")]
+    WrongMachine {
+        /// The timeline's state machine.
+        found: MachineId,
+        /// The state machine that was given.
+        expected: MachineId,
+    },
+    /// The state machine or its temporary storage has failed.
+    #[error("cannot replay the archive: {0}")]
+    Replay(#[from] RecoveryError),
+}
+
+fn list(timelines: &[TimelineId]) -> String {
+    Vec::from_iter(timelines.iter().map(TimelineId::to_string)).join(", ")
+}

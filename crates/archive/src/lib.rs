@@ -1,0 +1,86 @@
+//! Continuous backup and point-in-time restore for Coracle.
+//!
+//! The leader copies snapshots and the log to an [`Archive`]. Give every member the same one:
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use coracle::Node;
+//! use coracle_archive::{Archive, Directory};
+//!
+//! let archive = Archive::plaintext(Directory::new("/mnt/backups/shop"));
+//! let node = Node::builder().address("/ip4/127.0.0.1/tcp/9490").archive(archive).build().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Archive::replay`] turns any second within the retention window into an ordinary backup, which
+//! [`Recovery::restore`](coracle::Recovery::restore) restores as a new cluster.
+
+mod catalog;
+mod directory;
+mod error;
+#[cfg(feature = "fuzzing")]
+mod fuzzing;
+mod name;
+mod object;
+mod points;
+mod replay;
+mod store;
+#[cfg(test)]
+mod tests;
+mod timelines;
+mod verify;
+mod writer;
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+pub use self::{
+    directory::Directory,
+    error::ArchiveError,
+    name::TimelineId,
+    points::{Point, Until},
+    replay::{Replay, Replayed},
+    store::{ObjectStore, StoredObject},
+    timelines::Timeline,
+    verify::Verified,
+};
+
+/// Support for other Coracle crates. Not covered by the compatibility promise.
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::fuzzing::{check_object, object_seeds};
+}
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// A place for snapshots and logs, and the rules for keeping them. Several clusters can share one. Cloning is cheap.
+///
+/// Pass it to [`Builder::archive`](coracle::Builder::archive) to write it. The methods that read it block.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    store: Arc<dyn ObjectStore>,
+    window: Duration,
+    /// The wall clock, which tests replace.
+    clock: fn() -> SystemTime,
+}
+
+impl Archive {
+    /// Uses `store` without encryption, so anyone who can read it can read all data and password hashes.
+    pub fn plaintext(store: impl ObjectStore) -> Archive {
+        Archive { store: Arc::new(store), window: 7 * DAY, clock: SystemTime::now }
+    }
+
+    /// Sets how far into the past a restore must be able to reach. The leader deletes older objects. Default: 7 days.
+    #[must_use]
+    pub fn keep(self, window: Duration) -> Archive {
+        Archive { window, ..self }
+    }
+}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/archive.md")]
+struct ArchiveGuide;

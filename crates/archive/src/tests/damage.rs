@@ -1,0 +1,89 @@
+//! Missing, truncated, changed and swapped objects.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn c40_damaged_object_gives_an_error_and_never_a_wrong_state() {
+    let bucket = Bucket::default();
+    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
+    sleep(5 * SECOND).await;
+    count(&node, 30).await;
+    sleep(MINUTE).await;
+    node.shutdown().await;
+    let archive = bucket.archive();
+    let intact = bucket.0.lock().objects.clone();
+    let segments = bucket.names(".log");
+
+    for name in [&segments[1], &bucket.names(".part")[0], &bucket.names(".base")[0]] {
+        let content = &intact[name].0;
+        let mut changed = content.clone();
+        changed[content.len() / 2] ^= 1;
+        for damaged in
+            [None, Some(content[..content.len() / 2].to_vec()), Some(changed), Some(intact[&segments[2]].0.clone())]
+        {
+            let mut objects = intact.clone();
+            objects.remove(name);
+            objects.extend(damaged.map(|content| (name.clone(), (content, now()))));
+            bucket.0.lock().objects = objects;
+            let error = replayed_count(archive.replay(Until::Latest)).unwrap_err();
+            assert!(
+                matches!(error, ArchiveError::Damaged { .. } | ArchiveError::Unreachable { .. }),
+                "{name}: {error}"
+            );
+            match archive.verify(&std::env::temp_dir()) {
+                Ok(verified) => assert!(verified[0].timeline.ranges.is_empty(), "{name}"),
+                Err(error) => assert!(matches!(error, ArchiveError::Damaged { .. }), "{name}: {error}"),
+            }
+        }
+    }
+    bucket.0.lock().objects = intact;
+    assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 30);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_replaces_a_deleted_snapshot_or_archive_within_an_hour() {
+    let bucket = Bucket::default();
+    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
+    count(&node, 20).await;
+    for extension in [".part", ""] {
+        bucket.names(extension).iter().for_each(|name| bucket.delete(name).unwrap());
+        sleep(HOUR + MINUTE).await;
+        let timeline = bucket.archive().timelines().unwrap().into_iter().find(|it| !it.ranges.is_empty()).unwrap();
+        assert_eq!(replayed_count(bucket.archive().replay(Until::Latest).timeline(timeline.id)).unwrap(), 20);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn verification_finds_that_a_later_leaders_first_segment_is_missing() {
+    let bucket = Bucket::default();
+    let store = memory_store();
+    let mut earlier = Vec::new();
+    for _ in 0..2 {
+        earlier = bucket.names(".log");
+        let node = single(&store).archive(bucket.archive()).build().await.unwrap();
+        count(&node, 25).await;
+        node.shutdown().await;
+    }
+    bucket.delete(bucket.names(".log").iter().find(|name| !earlier.contains(name)).unwrap()).unwrap();
+    let error = bucket.archive().verify(&std::env::temp_dir()).unwrap_err();
+    assert!(error.to_string().ends_with("are missing"), "{error}");
+}
+
+#[test]
+fn directory_is_never_created_and_ignores_foreign_files() {
+    let parent = tempfile::tempdir().unwrap();
+    let root = parent.path().join("archive");
+    let directory = crate::Directory::new(&root);
+    assert!(directory.put("0a/1/object", b"content").is_err() && directory.list("").is_err() && !root.exists());
+
+    std::fs::create_dir_all(root.join("lost+found")).unwrap();
+    std::fs::write(root.join("lost+found/file"), "").unwrap();
+    directory.put("0a/1/object", b"content").unwrap();
+    let listed = directory.list("").unwrap();
+    assert_eq!(Vec::from_iter(listed.iter().map(|object| (&*object.name, object.bytes))), [("0a/1/object", 7)]);
+    assert_eq!(directory.get("0a/1/object").unwrap(), b"content");
+    for _ in 0..2 {
+        directory.delete("0a/1/object").unwrap();
+    }
+    assert_eq!(directory.list("0a/1").unwrap(), []);
+}

@@ -1,0 +1,226 @@
+//! Restores after elections, outages and gaps.
+
+use coracle::{
+    core::Index,
+    level::KeyRange,
+    typed::{ApplyContext, Typed, TypedMachine},
+};
+use serde::{Deserialize, Serialize};
+
+use super::*;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Counter(i64);
+
+impl TypedMachine for Counter {
+    type Command = i64;
+    type Reply = ();
+    type Query = ();
+    type Answer = i64;
+
+    fn apply(&mut self, amount: i64, _: &mut ApplyContext) {
+        self.0 += amount;
+    }
+
+    fn query(&self, (): ()) -> i64 {
+        self.0
+    }
+}
+
+fn combined(builder: Builder) -> Builder {
+    builder.state_machine(Typed::new(Counter::default())).state_machine_name("counter").key_value_store(true)
+}
+
+fn short_log(builder: Builder) -> Builder {
+    builder.options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (8, 1))
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_every_second_is_restorable_through_elections_and_an_outage() {
+    let bucket = Bucket::default();
+    let archive = bucket.archive();
+    let cluster = TestCluster::start_with(3, move |_, builder| short_log(builder).archive(archive.clone())).await;
+    sleep(5 * SECOND).await;
+    let mut record = Vec::new();
+    for round in 0..4 {
+        let leader = cluster.leader().await;
+        record.extend(count(&cluster.node(leader), 4).await);
+        bucket.set_down(round == 2);
+        record.extend(count(&cluster.node(leader), 10).await);
+        cluster.crash(leader).await;
+        bucket.set_down(false);
+        cluster.leader().await;
+        cluster.restart(leader).await;
+    }
+    count(&cluster.node(0), 1).await;
+    sleep(11 * SECOND).await;
+
+    let archive = bucket.archive();
+    let [timeline] = &archive.timelines().unwrap()[..] else { panic!("{:?}", archive.timelines()) };
+    assert_eq!(timeline.ranges.len(), 1);
+    record.into_iter().skip(1).step_by(5).for_each(|state| expect_restorable(&archive, state));
+    assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 57);
+    assert!(archive.verify(&std::env::temp_dir()).unwrap()[0].is_replayed);
+    assert_eq!(bucket.names(".base").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_undoes_a_clear_and_rejects_targets_outside_the_archive() {
+    let bucket = Bucket::default();
+    let before = now() - SECOND;
+    let cluster = start(1, bucket.archive()).await;
+    sleep(5 * SECOND).await;
+    let db = cluster.node(0).db();
+    count(&cluster.node(0), 3).await;
+    let revision = db.put("boat", "coracle").await.unwrap();
+    db.clear(KeyRange::all()).await.unwrap();
+    sleep(MINUTE).await;
+
+    let archive = bucket.archive();
+    let backup = archive.replay(Until::Index(Index(revision.0))).key_values().unwrap();
+    let restored = single(&restored_store(backup)).build().await.unwrap();
+    assert_eq!(restored.db().get("boat").await.unwrap().unwrap(), "coracle");
+    assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 0);
+    let range = archive.timelines().unwrap().remove(0).ranges.remove(0);
+    for point in [range.start(), range.end()] {
+        archive.replay(Until::Time(point.time.unwrap())).key_values().unwrap();
+    }
+    for target in [Until::Time(before), Until::Time(now()), Until::Index(range.end().index.next())] {
+        let error = archive.replay(target).key_values().unwrap_err().to_string();
+        assert!(error.ends_with(&format!("covers {} to {}", range.start(), range.end())), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn typed_state_is_restored_with_its_store_even_if_one_of_them_was_idle() {
+    let bucket = Bucket::default();
+    let archive = bucket.archive();
+    let cluster = TestCluster::start_with(3, move |_, builder| combined(builder).archive(archive.clone())).await;
+    sleep(5 * SECOND).await;
+    let node = cluster.node(cluster.leader().await);
+    let mut targets = Vec::new();
+    for (typed, keys) in [(1, 0), (2, 0), (2, 1), (2, 2)] {
+        if keys == 0 {
+            node.typed::<Counter>().unwrap().propose(1).await.unwrap();
+        } else {
+            count(&node, 1).await;
+        }
+        sleep(2 * SECOND).await;
+        targets.push((Until::Time(now()), typed, keys));
+        sleep(SECOND).await;
+    }
+    targets[3].0 = Until::Latest;
+    sleep(11 * SECOND).await;
+
+    for (target, typed, keys) in targets {
+        let backup = bucket.archive().replay(target).state_machine(Typed::new(Counter::default())).unwrap();
+        let restored = combined(single(&restored_store(backup))).build().await.unwrap();
+        assert_eq!(restored.typed::<Counter>().unwrap().query(()).await, Ok(typed));
+        assert_eq!(restored.db().increment("count", 0).await.unwrap(), keys);
+    }
+    let refused = bucket.archive().replay(Until::Latest).key_values();
+    assert!(matches!(refused, Err(ArchiveError::WrongMachine { .. })), "{refused:?}");
+    let store = bucket.archive().timelines().unwrap().into_iter().find(|timeline| timeline.is_store).unwrap();
+    assert_eq!(replayed_count(bucket.archive().replay(Until::Latest).timeline(store.id)).unwrap(), 2);
+
+    bucket.0.lock().objects.retain(|name, _| !name.contains("-store/"));
+    let refused = bucket.archive().replay(Until::Latest).state_machine(Typed::new(Counter::default()));
+    assert!(matches!(refused, Err(ArchiveError::StoreMissing)), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_long_outage_bounds_the_log_and_leaves_a_gap_that_no_restore_crosses() {
+    let bucket = Bucket::default();
+    let node = short_log(single(&memory_store())).archive(bucket.archive()).build().await.unwrap();
+    let before = count(&node, 20).await;
+    assert_eq!(warnings(&node), "");
+    bucket.set_down(true);
+    let during = count(&node, 400).await;
+    assert!(warnings(&node).contains("s behind: cannot write to the archive: the bucket is down"));
+    assert!(node.archive_status().unwrap().lag >= 399 * SECOND);
+    assert!(node.metrics().to_string().contains("\ncoracle_archive_lag_seconds "));
+    assert!(node.status().last_index.0 - node.status().base_index.0 < 200);
+    bucket.set_down(false);
+    let after = count(&node, 40).await;
+    assert_eq!(warnings(&node), "");
+
+    let archive = bucket.archive();
+    assert_eq!(archive.verify(&std::env::temp_dir()).unwrap()[0].timeline.ranges.len(), 2);
+    expect_restorable(&archive, before[10]);
+    expect_restorable(&archive, after[20]);
+    let refused = replayed_count(archive.replay(Until::Time(during[200].0)));
+    assert!(matches!(refused, Err(ArchiveError::Unreachable { .. })), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_follower_keeps_the_times_of_an_outage() {
+    let bucket = Bucket::default();
+    let cluster = start(3, bucket.archive()).await;
+    let leader = cluster.leader().await;
+    count(&cluster.node(leader), 8).await;
+    bucket.set_down(true);
+    let during = count(&cluster.node(leader), 90).await;
+    cluster.crash(leader).await;
+    bucket.set_down(false);
+    sleep(30 * SECOND).await;
+    expect_restorable(&bucket.archive(), during[15]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_time_is_refused_if_a_restart_or_a_clock_jump_has_made_it_unreliable() {
+    let bucket = Bucket::default();
+    let store = memory_store();
+    let clocks: [fn() -> SystemTime; 4] = [now, now, || now() + 1000 * HOUR, now];
+    let mut record = Vec::new();
+    let mut idle = Vec::new();
+    for (boot, clock) in clocks.into_iter().enumerate() {
+        let node = single(&store).archive(Archive { clock, ..bucket.archive() }).build().await.unwrap();
+        sleep(MINUTE).await;
+        bucket.set_down(boot == 0);
+        record.push(count(&node, 30).await[25]);
+        sleep(MINUTE).await;
+        idle.push((now(), record[boot].1 + 4));
+        node.shutdown().await;
+        bucket.set_down(false);
+    }
+    expect_restorable(&bucket.archive(), record[1]);
+    expect_restorable(&bucket.archive(), idle[1]);
+    for (time, _) in [record[0], record[3]] {
+        let refused = replayed_count(bucket.archive().replay(Until::Time(time)));
+        assert!(matches!(refused, Err(ArchiveError::UnknownTime { .. })), "{refused:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_late_upload_from_a_former_leader_starts_no_timeline() {
+    let bucket = Bucket::default();
+    let cluster = start(3, bucket.archive()).await;
+    let leader = cluster.leader().await;
+    count(&cluster.node(leader), 5).await;
+    bucket.set_down(true);
+    count(&cluster.node(leader), 15).await;
+    cluster.crash(leader).await;
+    bucket.set_down(false);
+    let successor = cluster.node(cluster.leader().await);
+    count(&successor, 5).await;
+    bucket.deliver_delayed();
+    sleep(2 * MINUTE).await;
+    assert_eq!(replayed_count(bucket.archive().replay(Until::Latest)).unwrap(), 25);
+    assert_eq!(warnings(&successor), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_cluster_uploads_nothing_and_does_not_keep_its_node_running() {
+    let bucket = Bucket::default();
+    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
+    count(&node, 1).await;
+    sleep(2 * MINUTE).await;
+    let names = bucket.names("");
+    sleep(2 * HOUR).await;
+    assert_eq!(bucket.names(""), names);
+    assert_eq!(node.archive_status().unwrap().restorable, Some(node.applied_index()));
+    let weak = node.downgrade();
+    drop(node);
+    sleep(2 * SECOND).await;
+    assert!(weak.upgrade().is_none());
+}

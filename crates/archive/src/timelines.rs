@@ -1,0 +1,134 @@
+//! Lists an archive's timelines, and tells a deposed leader's late uploads from a clone's history.
+
+use std::{cmp::Reverse, collections::BTreeSet, ops::RangeInclusive};
+
+use coracle::core::{ClusterId, EntryBatch, Index};
+
+use crate::{
+    Archive, ArchiveError, Point, TimelineId,
+    catalog::{self, History, Listed},
+    name::Name,
+};
+
+/// One history of one Raft group.
+///
+/// A group usually has a single timeline. A clone of the cluster or a restored machine image starts another one, and so
+/// does a leader whose log no longer reaches back to the archive's end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Timeline {
+    /// The ID by which a [`Replay`](crate::Replay) selects it.
+    pub id: TimelineId,
+    /// The cluster's ID.
+    pub cluster: ClusterId,
+    /// The group number.
+    pub group: u64,
+    /// Whether this is the [key-value store](coracle::Builder::key_value_store) beside a typed state machine.
+    pub is_store: bool,
+    /// The points that can be restored, oldest first. Several ranges mean that the archive has gaps.
+    pub ranges: Vec<RangeInclusive<Point>>,
+    /// The size of its objects.
+    pub bytes: u64,
+}
+
+impl Archive {
+    /// Lists what can be restored. This reads only a few objects; [`Archive::verify`] reads them all.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn timelines(&self) -> Result<Vec<Timeline>, ArchiveError> {
+        let histories = self.histories(&self.list("")?)?;
+        histories.iter().map(|history| self.describe(history, &histories)).collect()
+    }
+
+    pub(crate) fn describe(&self, history: &History, all: &[History]) -> Result<Timeline, ArchiveError> {
+        let sizes = history.segments.iter().map(|span| span.bytes).chain(history.bases.iter().map(|base| base.bytes));
+        Ok(Timeline {
+            id: id_of(history, all),
+            cluster: history.tip.group.cluster,
+            group: history.tip.group.number,
+            is_store: history.tip.group.is_store,
+            ranges: history.ranges().map(|range| self.points(history, range)).collect::<Result<_, _>>()?,
+            bytes: sizes.fold(0, u64::saturating_add),
+        })
+    }
+
+    /// Returns the objects below `folder`, sorted by name.
+    pub(crate) fn list(&self, folder: &str) -> Result<Vec<Listed>, ArchiveError> {
+        let failed = |source| ArchiveError::Store { operation: "list the archive".to_owned(), source };
+        let objects = self.store.list(folder).map_err(failed)?.into_iter();
+        let mut objects: Vec<Listed> = objects
+            .filter_map(|it| Some(Listed { name: Name::parse(&it.name)?, bytes: it.bytes, modified: it.modified }))
+            .collect();
+        objects.sort_by_key(|object| object.name);
+        Ok(objects)
+    }
+
+    /// Returns the distinct histories, ordered by group, and then with the longest first.
+    pub(crate) fn histories(&self, objects: &[Listed]) -> Result<Vec<History>, ArchiveError> {
+        let mut all = catalog::histories(objects);
+        all.sort_by_key(|history| (history.tip.group, Reverse(history.end())));
+        let mut distinct: Vec<History> = Vec::new();
+        'all: for history in all {
+            for longer in distinct.iter_mut().filter(|longer| are_related(longer, &history)) {
+                // A very late upload may follow the pruning of everything around it.
+                if history.end() < longer.start() && history.ranges().next().is_none() {
+                    continue 'all;
+                }
+                if self.is_prefix(&history, longer)? {
+                    longer.bases.extend(history.bases);
+                    longer.bases.sort_by_key(|base| (base.index, base.name));
+                    longer.bases.dedup_by_key(|base| base.name);
+                    continue 'all;
+                }
+            }
+            distinct.push(history);
+        }
+        Ok(distinct)
+    }
+
+    /// Returns whether `longer` has the same entries as `shorter`, as far as they have not been pruned.
+    fn is_prefix(&self, shorter: &History, longer: &History) -> Result<bool, ArchiveError> {
+        let shared: BTreeSet<Name> = longer.segments.iter().map(|span| span.name).collect();
+        let compare = || {
+            for span in shorter.segments_in(longer.start()..=Index::MAX).filter(|span| !shared.contains(&span.name)) {
+                let range = span.first.max(longer.start())..=span.last;
+                let mut others = Vec::new();
+                for other in longer.segments_in(range.clone()) {
+                    others.extend(self.read_segment(&other.name)?.entries);
+                }
+                if !are_equal(&self.read_segment(&span.name)?.entries, &others, &range) {
+                    return Ok(false);
+                }
+            }
+            Ok(shorter.end() >= longer.start())
+        };
+        // Damage leaves the choice to the operator.
+        compare().or_else(|error| if matches!(error, ArchiveError::Damaged { .. }) { Ok(false) } else { Err(error) })
+    }
+}
+
+/// Returns whether two histories are in the same timeline's folder.
+pub(crate) fn are_related(one: &History, other: &History) -> bool {
+    (one.tip.group, one.tip.timeline) == (other.tip.group, other.tip.timeline)
+}
+
+/// Returns whether no other history shares the timeline's folder.
+pub(crate) fn is_alone(history: &History, all: &[History]) -> bool {
+    all.iter().filter(|other| are_related(history, other)).count() == 1
+}
+
+/// Returns the timeline's own ID, or the last run's if two leaders have continued it differently.
+pub(crate) fn id_of(history: &History, all: &[History]) -> TimelineId {
+    if is_alone(history, all) { history.tip.timeline } else { TimelineId(history.tip.id) }
+}
+
+/// Returns whether two logs have the same entries in `range`, however they are batched.
+pub(crate) fn are_equal(one: &[EntryBatch], other: &[EntryBatch], range: &RangeInclusive<Index>) -> bool {
+    let [one, other] = [one, other].map(|batches| {
+        let entries =
+            batches.iter().flat_map(|batch| batch.iter().map(move |(index, entry)| (index, batch.term(), entry)));
+        entries.filter(|(index, ..)| range.contains(index))
+    });
+    one.eq(other)
+}

@@ -1,0 +1,107 @@
+//! Checks the archive once an hour, and deletes the objects that no restore within the window needs.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::sleep;
+
+use super::{
+    Failure, Leader,
+    progress::{Position, Task},
+};
+use crate::{
+    Archive, ArchiveError,
+    catalog::{Base, History, Listed},
+    name::{File, Run},
+    points::from_millis,
+    timelines::is_alone,
+};
+
+/// Delay before a new leader's first check, by which a rival that started with it has uploaded too.
+const FIRST_DELAY: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_secs(3600);
+
+enum Finding {
+    /// The timeline is no longer what the leader has uploaded.
+    Changed,
+    /// Another cluster with the same ID may be using the archive.
+    Rival,
+    Pruned,
+}
+
+impl Leader<'_> {
+    /// Returns if someone else has continued, forked or deleted the leader's history.
+    pub(super) async fn keep_pruning(&self, run: Run) {
+        sleep(FIRST_DELAY).await;
+        loop {
+            let check = || async {
+                let position = self.progress.lock().position().ok_or(Failure::Stopped)?;
+                self.writer.blocking(move |archive| archive.check_and_prune(run, position)).await
+            };
+            match self.retry(Task::Retention, check).await {
+                Finding::Changed => return,
+                finding => self.progress.lock().has_rival = matches!(finding, Finding::Rival),
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+}
+
+impl Archive {
+    /// Compares the archive with `position`, which is from before the listing.
+    fn check_and_prune(&self, run: Run, position: Position) -> Result<Finding, ArchiveError> {
+        let objects = self.list(&run.group.to_string())?;
+        let all = self.histories(&objects)?;
+        let is_own = |history: &&History| {
+            let is_tip = history.tip.id == run.id || history.tip.id == position.tip();
+            let is_whole = position.first_base.is_none_or(|index| index > position.end)
+                || history.range_with(position.end).is_some();
+            is_tip && is_whole && is_alone(history, &all)
+        };
+        let Some(own) = all.iter().find(is_own) else { return Ok(Finding::Changed) };
+        // A timeline that began after this one may be the true cluster's, however long that has been idle since.
+        let is_rival = |other: &History| {
+            let is_later = own.segments.first().is_some_and(|first| other.modified() >= first.modified);
+            other.tip != own.tip && (is_later || !self.has_expired(other.modified(), own.modified()))
+        };
+        if all.iter().any(is_rival) {
+            return Ok(Finding::Rival);
+        }
+        self.prune(own, &objects)?;
+        Ok(Finding::Pruned)
+    }
+
+    fn has_expired(&self, time: SystemTime, now: SystemTime) -> bool {
+        now.duration_since(time).is_ok_and(|age| age >= self.window)
+    }
+
+    /// Deletes everything before the newest intact snapshot that predates the window, and is not the last one.
+    fn prune(&self, history: &History, objects: &[Listed]) -> Result<(), ArchiveError> {
+        // Both clocks must agree, so that a jump in either one deletes nothing.
+        let is_old = |base: &&Base| {
+            let noted = history.time_after(base.index).map(from_millis);
+            self.has_expired(base.modified, history.modified())
+                && noted.is_some_and(|time| self.has_expired(time, (self.clock)()))
+        };
+        for base in history.bases_in(history.start()..=history.end()).rev().skip(1).filter(is_old) {
+            let names = objects.iter().map(|object| object.name);
+            let mut outdated = Vec::from_iter(
+                names.filter(|name| name.run.timeline == history.tip.timeline && name.end() < base.index),
+            );
+            if outdated.is_empty() {
+                break;
+            }
+            match self.check_base(base) {
+                Ok(_) => {}
+                Err(error @ ArchiveError::Damaged { .. }) => {
+                    tracing::warn!(%error, "keeping an earlier snapshot");
+                    continue;
+                }
+                Err(error) => return Err(error),
+            }
+            // In this order, an interruption leaves no hole and no incomplete snapshot.
+            outdated.sort_by_key(|name| (!matches!(name.file, File::Base { .. }), name.end()));
+            return outdated.iter().try_for_each(|name| self.delete(name));
+        }
+        Ok(())
+    }
+}
