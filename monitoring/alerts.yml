@@ -80,6 +80,13 @@ groups:
         annotations:
           summary: "The last backup is {{ $value | humanizeDuration }} old"
           description: "Check the job that runs `coracle backup`."
+      - alert: CoracleArchiveProblem
+        expr: max by (job) (coracle_problems{kind="archive"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The continuous backup is behind, or has a second timeline"
+          description: "Run `coracle status` for the cause, and `coracle archive list` for what can be restored."
       - alert: CoracleQuotaFilling
         expr: max by (job) (coracle_data_bytes / coracle_quota_bytes) > 0.8
         for: 10m

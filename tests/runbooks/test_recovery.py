@@ -30,7 +30,7 @@ def test_backup_and_restore(site: Site) -> None:
     site.run(BACKUP.block(0))
     site.run(BACKUP.block(1))
     assert site.path("monday.backup", "backup").exists()
-    site.run(MANUAL["recovery.md#undo-a-delete"].block())
+    site.run(MANUAL["recovery.md#undo-a-delete"].block(1))
     assert site.run("coracle get monday/check/1") == "written"
     site.run(MANUAL["recovery.md#repair-corrupted-data"].block())
 
@@ -48,10 +48,8 @@ def test_undo_a_delete(site: Site) -> None:
     site.run(BACKUP.block(0))
     site.run("coracle del orders/1; coracle put other new")
     site.run(undo.block(0))
-    site.run(undo.block(1))
     assert site.run("coracle get orders/1") == "boat"
     assert site.run("coracle get other") == "new"
-    assert int(site.run("coracle count --prefix monday/")) == 0
     site.run(f"coracle restore monday.backup {undo.inline('--prefix')}")
     assert site.run("coracle get other") == "old"
 

@@ -3,6 +3,7 @@
 
 mod access;
 mod addresses;
+mod archive;
 mod arguments;
 mod backup;
 mod catch_up;

@@ -266,6 +266,11 @@ impl Collection {
     }
 }
 
+/// Returns the name by which a Redis client knows a store key, in whichever database.
+pub fn client_key(key: &Bytes) -> Bytes {
+    keys::named(key).map_or_else(|| key.clone(), |(_, name)| name)
+}
+
 /// Returns a store key with `prefix` prepended to the client's key, in the same database.
 pub fn with_prefix(key: &Bytes, prefix: &[u8]) -> Bytes {
     let (database, name) = keys::named(key).unwrap_or_else(|| (0, key.clone()));

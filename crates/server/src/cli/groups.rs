@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Coordination", &["lease", "lock", "elect", "presence"]),
     ("Monitoring", &["status", "health", "top", "members", "log-level"]),
     ("Administration", &["bootstrap", "join", "leave", "transfer", "weaken", "user", "quota", "snapshot", "defrag"]),
-    ("Backup and migration", &["backup", "restore", "dump", "load", "import", "export"]),
+    ("Backup and migration", &["backup", "restore", "archive", "dump", "load", "import", "export"]),
     ("Repair", &["verify", "doctor", "recover"]),
 ];
 /// The heading for all other commands.

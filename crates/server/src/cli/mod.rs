@@ -37,7 +37,7 @@ use crate::{
         migrate::Export,
         presence::PresenceCommand,
         records::{DumpArgs, LoadArgs},
-        recovery::{BackupArgs, DoctorArgs, ImportArgs, RecoverArgs, RestoreArgs},
+        recovery::{ArchiveCommand, BackupArgs, DoctorArgs, ImportArgs, RecoverArgs, RestoreArgs},
         scan::ScanArgs,
         space::{DefragArgs, QuotaArgs},
         txn::TxnArgs,
@@ -201,8 +201,14 @@ pub(crate) enum Command {
     LogLevel(LogLevelArgs),
     /// Back up all keys, leases and users to a file
     Backup(BackupArgs),
-    /// Restore a backup into a new or running cluster
+    /// Restore a backup or an archive into a new or running cluster
     Restore(RestoreArgs),
+    /// Inspect a continuous backup
+    ///
+    /// With `coracle serve --archive DIRECTORY`, the leader copies its log to that directory every 10 s, and a snapshot
+    /// daily. `coracle restore DIRECTORY --until TIME` then restores the data as of any second.
+    #[command(subcommand)]
+    Archive(ArchiveCommand),
     /// Copy data from Redis or etcd, or import a file as `load` does
     Import(ImportArgs),
     /// Copy data to Redis or etcd

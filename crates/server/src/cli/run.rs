@@ -51,6 +51,7 @@ pub(crate) async fn run(cli: Cli) -> Outcome {
         Command::LogLevel(args) => members::log_level(&cluster, args).await,
         Command::Backup(args) => recovery::backup(&cluster, args).await,
         Command::Restore(args) => recovery::restore(&cluster, args).await,
+        Command::Archive(command) => recovery::archive(&cluster, command).await,
         Command::Import(args) => recovery::import(&cluster, args).await,
         Command::Export(command) => migrate::export(&cluster, command).await,
         Command::Recover(args) => recovery::recover(&cluster, args).await,

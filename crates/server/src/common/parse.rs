@@ -3,14 +3,17 @@
 use std::{
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
+    path::PathBuf,
     time::Duration,
 };
 
 use bytesize::ByteSize;
 use coracle::{
+    core::Index,
     level::ReadAt,
     transport::{Address, AddressError, Route},
 };
+use coracle_archive::Until;
 use encoding_rs::Encoding;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -112,6 +115,24 @@ pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
         // A negative duration also comes out as zero.
         Duration::ZERO if text.starts_with('0') => Ok(Duration::ZERO),
         _ => duration(text),
+    }
+}
+
+/// Parses an archive's location. A URL would otherwise name a local directory.
+pub(crate) fn archive(text: &str) -> Result<PathBuf, String> {
+    match text.split_once("://") {
+        Some((scheme, _)) => Err(format!("unsupported scheme {scheme:?}; an archive is a directory")),
+        None => Ok(text.into()),
+    }
+}
+
+/// Parses the target of a restore: `latest`, a log index, or an RFC 3339 time in UTC.
+pub(crate) fn until(text: &str) -> Result<Until, String> {
+    match (text, text.parse(), humantime::parse_rfc3339(text)) {
+        ("latest", ..) => Ok(Until::Latest),
+        (_, Ok(index), _) => Ok(Until::Index(Index(index))),
+        (.., Ok(time)) => Ok(Until::Time(time)),
+        _ => Err("expected a UTC time such as 2027-01-02T09:30:00Z, a revision, or \"latest\"".to_owned()),
     }
 }
 

@@ -193,6 +193,16 @@ pub(crate) struct ServeArgs {
     /// --log-entries-max. Default: a tenth of it
     #[arg(long, value_name = "N")]
     pub(crate) log_entries_kept: Option<u64>,
+    /// Back up continuously to this directory, which all nodes must share. It is never created, and the leader warns
+    /// while it is missing. See `coracle archive --help`
+    #[arg(long, value_name = "DIRECTORY", value_parser = parse::archive, requires = "archive_plaintext")]
+    pub(crate) archive: Option<PathBuf>,
+    /// With --archive: accept that the archive is not encrypted
+    #[arg(long, requires = "archive")]
+    pub(crate) archive_plaintext: bool,
+    /// With --archive: how far into the past a restore must be able to reach
+    #[arg(long, value_name = "DURATION", value_parser = parse::ttl, default_value = "7d")]
+    pub(crate) archive_keep: Duration,
     /// Log level (error, warn, info, debug or trace), or per-target levels such as info,coracle_node=debug. Logs go to
     /// standard error
     #[arg(long, value_name = "FILTER", default_value = "info")]

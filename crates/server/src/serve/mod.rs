@@ -25,6 +25,7 @@ use coracle::{
     storage::Durability,
     transport::Route,
 };
+use coracle_archive::{Archive, Directory};
 use coracle_discovery::Discovery;
 use coracle_service::{Port, Server, internal::name};
 use serde_json::json;
@@ -242,15 +243,14 @@ async fn start(
     if let Some(bytes) = args.disk_reserve {
         builder = builder.disk_reserve(bytes);
     }
+    if let Some(directory) = &args.archive {
+        builder = builder.archive(Archive::plaintext(Directory::new(directory)).keep(args.archive_keep));
+    }
     if let Some(metadata) = &args.metadata {
         builder = builder.metadata(metadata.clone());
     }
-    for address in &args.addresses {
-        builder = builder.address(address);
-    }
-    for bind in check::binds(args)? {
-        builder = builder.bind(bind);
-    }
+    builder = args.addresses.iter().fold(builder, Builder::address);
+    builder = check::binds(args)?.into_iter().fold(builder, Builder::bind);
     if !args.peers.is_empty() {
         builder = builder.peers(&args.peers);
     } else if !args.join.is_empty() {

@@ -138,6 +138,28 @@ fn load_and_restore_replace_live_keys_whole() {
 }
 
 #[test]
+fn restore_of_some_keys_keeps_existing_ones_unless_told_otherwise() {
+    let mut store = Store::filled();
+    let folder = tempfile::tempdir().unwrap();
+    let backup = path(folder.path(), "backup");
+    store.run(&["SET app:lock free EX 3600", "SET outside old", "SELECT 1", "SET app:one 1", "SELECT 0"]);
+    store.node.ok(&["backup", &backup]);
+    store.run(&["DEL app:list app:zset app:lock other outside", "HSET app:hash name bob", "SET app:text new"]);
+    store.run(&["SET app:later kept", "SELECT 1", "DEL app:one", "SELECT 0"]);
+
+    let report: Json = serde_json::from_str(&store.node.ok(&["restore", &backup, "--only", "app:", "--json"])).unwrap();
+    assert_eq!(report, json!({ "stored": 4, "kept": 3, "prefix": "" }));
+    assert_eq!(store.words("HMGET app:hash name"), "bob");
+    assert_eq!(store.words("MGET app:text app:lock"), "new free");
+    assert!((3000..=3601).contains(&store.query::<i64>("TTL app:lock")));
+
+    store.node.ok(&["restore", &backup, "--only", "app:", "--overwrite"]);
+    store.expect_filled("app:");
+    assert_eq!(store.words("MGET app:later"), "kept");
+    assert_eq!(store.query::<i64>("EXISTS other outside"), 0);
+}
+
+#[test]
 fn restore_with_a_prefix_renames_collections_and_copies_no_leftovers() {
     let (mut store, folder) = (Store::filled(), tempfile::tempdir().unwrap());
     store.run(&["SADD deleted member", "DEL deleted", "PUBLISH channel message"]);

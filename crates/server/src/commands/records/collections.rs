@@ -1,4 +1,4 @@
-//! Writes spooled Redis collections to a cluster, replacing whatever their keys held.
+//! Writes spooled Redis collections to a cluster, by default replacing whatever their keys held.
 //!
 //! A collection that fits into one transaction is replaced atomically. [`Copier`] describes how larger ones are
 //! written.
@@ -7,7 +7,7 @@ use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle::level::{
-    Error, Expiry, KeyRange, Level, ReadAt, Revision, StepResult, Transaction,
+    Condition, Error, Expiry, KeyRange, Level, ReadAt, Revision, StepResult, Transaction,
     store::{ReadRequest, ReadResponse, WriteRequest},
 };
 use coracle_redis::copy::{Collection, Copier, Destination, with_prefix};
@@ -43,6 +43,7 @@ pub(crate) struct CollectionWriter<'a> {
     last: Option<Bytes>,
     /// Whether the input is known to have all rows, so that skipping a marker without elements loses nothing.
     is_input_complete: bool,
+    overwrites: bool,
     /// Number of skipped markers without elements, and the first such key.
     empty: Option<(u64, Bytes)>,
 }
@@ -53,6 +54,8 @@ pub(crate) struct Written {
     /// Input key for the batch's last collection.
     pub(crate) last: Bytes,
     pub(crate) stored: u64,
+    /// Number of collections that were not stored because their keys exist.
+    pub(crate) kept: u64,
     /// Line numbers and failures for collections that could not be stored.
     pub(crate) rejected: Vec<(u64, Failure)>,
 }
@@ -112,6 +115,7 @@ impl<'a> CollectionWriter<'a> {
             destination: None,
             last: after,
             is_input_complete: false,
+            overwrites: true,
             empty: None,
         }
     }
@@ -119,6 +123,16 @@ impl<'a> CollectionWriter<'a> {
     /// Skips markers without elements instead of rejecting them, for an input such as a verified backup.
     pub(crate) fn with_complete_input(self) -> Self {
         CollectionWriter { is_input_complete: true, ..self }
+    }
+
+    /// Sets whether a collection replaces an existing key.
+    pub(crate) fn overwriting(self, overwrites: bool) -> Self {
+        CollectionWriter { overwrites, ..self }
+    }
+
+    /// Returns the condition that keeps an existing key, if one is needed.
+    fn absence(&self, transfer: &Transfer) -> Option<Condition> {
+        (!self.overwrites).then(|| Condition::Absent(transfer.copier.key().clone()))
     }
 
     /// Writes the next collections. At the end, warns about those that had no elements, and returns `None`.
@@ -136,16 +150,20 @@ impl<'a> CollectionWriter<'a> {
         if batch.len() > 1 {
             let steps = |transfer: &Transfer| transfer.copier.clone().next_part(&transfer.rows, Some(transfer.expiry));
             let then = batch.iter().flat_map(steps).collect();
-            match self.level.transact(Transaction { then, ..Transaction::default() }).await {
-                Ok(_) => return Ok(Some(Written { stored: batch.len() as u64, ..written })),
-                Err(Error::LimitExceeded { .. }) => {}
+            let conditions = batch.iter().filter_map(|transfer| self.absence(transfer)).collect();
+            match self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
+                Ok(outcome) if outcome.succeeded() => {
+                    return Ok(Some(Written { stored: batch.len() as u64, ..written }));
+                }
+                Ok(_) | Err(Error::LimitExceeded { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
         }
         for transfer in batch {
             let line = transfer.line;
             match self.write_one(transfer).await? {
-                Ok(()) => written.stored += 1,
+                Ok(true) => written.stored += 1,
+                Ok(false) => written.kept += 1,
                 Err(failure) => written.rejected.push((line, failure)),
             }
         }
@@ -265,8 +283,9 @@ impl<'a> CollectionWriter<'a> {
         Ok(bytes)
     }
 
-    /// Writes one collection, in as many transactions as it takes. The inner failure affects only this collection.
-    async fn write_one(&self, mut transfer: Transfer) -> Outcome<Outcome> {
+    /// Writes one collection, in as many transactions as it takes. Returns `false` if it has kept an existing key.
+    /// The inner failure affects only this collection.
+    async fn write_one(&self, mut transfer: Transfer) -> Outcome<Outcome<bool>> {
         if let Some(failure) = transfer.failure {
             return Ok(Err(failure));
         }
@@ -276,12 +295,21 @@ impl<'a> CollectionWriter<'a> {
         loop {
             let count = transfer.rows.len().min(count_max);
             let is_last = count == transfer.rows.len() && transfer.rest.is_empty();
+            if !self.overwrites && !is_atomic && !is_last {
+                if self.level.contains_key(transfer.copier.key()).await? {
+                    return Ok(Ok(false));
+                }
+                // After an interruption, a second run would take the first parts for an existing key.
+                let text = format!("collection \"{key}\" is too large to restore in one step; add --overwrite");
+                return Ok(Err(Failure::new(Code::Refused, text)));
+            }
             let mut copier = transfer.copier.clone();
-            let conditions = previous.map_or_else(Vec::new, |previous| copier.conditions(previous));
+            let mut conditions = previous.map_or_else(Vec::new, |previous| copier.conditions(previous));
+            conditions.extend(self.absence(&transfer));
             // The TTL comes with the last part, so that the collection cannot expire halfway.
             let then = copier.next_part(&transfer.rows[..count], is_last.then_some(transfer.expiry));
             match self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
-                Ok(outcome) if outcome.succeeded() && is_last => return Ok(Ok(())),
+                Ok(outcome) if outcome.succeeded() && is_last => return Ok(Ok(true)),
                 Ok(outcome) if outcome.succeeded() => {
                     (transfer.copier, previous) = (copier, Some(outcome.revision));
                     transfer.rows.drain(..count);
@@ -289,6 +317,8 @@ impl<'a> CollectionWriter<'a> {
                         self.read_part(&mut transfer)?;
                     }
                 }
+                // Only the key's existence can fail the first part.
+                Ok(_) if previous.is_none() => return Ok(Ok(false)),
                 Ok(_) => {
                     let result = if is_atomic { "was not stored" } else { "is incomplete" };
                     let text = format!("collection \"{key}\" {result}: a client modified it while it was being copied");

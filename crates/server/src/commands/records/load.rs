@@ -236,7 +236,7 @@ impl Load {
             Duration::ZERO,
             self.progress.collection.as_deref().map(text::bytes),
         );
-        while let Some(Written { last, stored, rejected }) = writer.write_batch().await? {
+        while let Some(Written { last, stored, rejected, .. }) = writer.write_batch().await? {
             for (line, failure) in rejected {
                 self.reject(line, &failure.to_string());
             }

@@ -16,7 +16,7 @@ use coracle::{
 use coracle_etcd::{Code as StatusCode, Status, pb};
 use tempfile::NamedTempFile;
 
-use super::{LossArgs, RestoreArgs, RevisionArgs, restore};
+use super::{RestoreArgs, RevisionArgs, restore};
 use crate::{
     commands::{
         migrate::{self, Etcd, ImportRedisArgs},
@@ -81,7 +81,7 @@ pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
     let file = copy(&mut open(args, &addresses)?).await?;
     let backup = file.path().display().to_string();
     let start = RevisionArgs::default();
-    restore(args, RestoreArgs { backup, storage, cluster, start, prefix: None, loss: LossArgs::default() }).await?;
+    restore(args, RestoreArgs { backup, storage, cluster, start, ..RestoreArgs::default() }).await?;
     out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
     Ok(())
 }

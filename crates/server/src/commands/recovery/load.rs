@@ -1,60 +1,118 @@
-//! `coracle restore --prefix`: loads a backup's keys into a running cluster.
+//! `coracle restore --prefix` and `--only`: load a backup's keys into a running cluster.
 
-use std::{collections::HashSet, fs, mem, time::Duration};
+use std::{collections::HashSet, fs, io, mem, time::Duration};
 
+use bytes::Bytes;
 use coracle::{
     level::{
-        Level, WriteBatch,
+        Condition, Expiry, Level, Step, Transaction, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
         procedure::{is_client_key, split_claim},
     },
     storage::{Result, StorageError},
 };
-use coracle_redis::copy::{Row, with_prefix};
+use coracle_redis::copy::{Row, client_key, with_prefix};
 use serde_json::json;
+use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
-use super::{LossArgs, blocking, source::Source};
+use super::{
+    LossArgs,
+    archive::{PointArgs, replay, store_timeline},
+    blocking,
+    source::Source,
+};
 use crate::{
     commands::records::{CollectionWriter, Record, Spool, Written, require_none_skipped, warn_of_forged_head},
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
-        out,
+        input, out,
         text::count,
     },
 };
 
 /// Maximum number of keys, and about the maximum size, of one write.
-const BATCH_KEYS: u64 = 1000;
+const BATCH_KEYS: usize = 1000;
 const BATCH_BYTES: usize = 1 << 20;
 
-pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String, loss: LossArgs) -> Outcome {
+/// The keys to load, and their treatment.
+#[derive(Clone)]
+pub(super) struct Selection {
+    /// Prepended to each key.
+    pub(super) prefix: String,
+    /// The prefix that a key must have in the backup.
+    pub(super) only: Option<String>,
+    pub(super) overwrites: bool,
+}
+
+impl Selection {
+    fn includes(&self, key: &Bytes) -> bool {
+        self.only.as_ref().is_none_or(|only| client_key(key).starts_with(only.as_bytes()))
+    }
+}
+
+pub(super) async fn load(
+    cluster: &ClusterArgs,
+    backup: String,
+    selection: Selection,
+    point: PointArgs,
+    loss: LossArgs,
+) -> Outcome {
     if backup == "-" || fs::metadata(&backup).is_ok_and(|found| !found.is_file() && !found.is_dir()) {
-        let text = "--prefix cannot be used with standard input or a pipe, because the backup is read twice";
+        let option = if selection.only.is_some() { "--only" } else { "--prefix" };
+        let text = format!("{option} cannot be used with standard input or a pipe, because the backup is read twice");
         return Err(Failure::new(Code::Usage, text).hint("Write the backup to a file first."));
     }
     let level = connect::level(cluster)?;
     let (sender, batches) = mpsc::channel(1);
     let read = {
         let backup = backup.clone();
-        let prefix = prefix.clone();
-        blocking(move || read_keys(&backup, prefix.as_bytes(), loss, sender))
+        let selection = selection.clone();
+        blocking(move || {
+            let saved = save_replayed(&backup, point)?;
+            let open = || match &saved {
+                Some(file) => Ok(Source::of_reader(&backup, input::open(file.path())?)),
+                None => Source::open(&backup, loss),
+            };
+            read_keys(open, &selection, sender)
+        })
     };
-    let (collections, stored) = tokio::join!(read, store(&level, batches));
+    let Selection { prefix, overwrites, .. } = &selection;
+    let (collections, stored) = tokio::join!(read, store(&level, batches, *overwrites));
     let stored = match (stored, collections) {
         (Ok(stored), Ok(Collections { spool, log_time, skipped })) => {
             let writer = CollectionWriter::new(&level, &spool, prefix.as_bytes(), log_time, None).with_complete_input();
-            store_collections(writer, stored).await.map(|stored| (stored, skipped))
+            store_collections(writer.overwriting(*overwrites), stored).await.map(|stored| (stored, skipped))
         }
         // If a write fails, the reader only reports that nobody takes its keys.
         (Err(failure), _) | (_, Err(failure)) => Err(failure),
     };
     connect::close(level).await;
-    let (Stored { keys, internal }, skipped) = stored?;
-    let text = format!("{} stored from {backup} under the prefix \"{prefix}\"", count(keys, "key", "keys"));
-    out::result(cluster, json!({ "stored": keys + internal, "prefix": prefix }), text)?;
+    let (Stored { keys, internal, kept }, skipped) = stored?;
+    let mut text = format!("{} stored from {backup}", count(keys, "key", "keys"));
+    if selection.only.is_none() || !prefix.is_empty() {
+        text += &format!(" under the prefix \"{prefix}\"");
+    }
+    if kept > 0 {
+        text += &format!("; kept {}, which --overwrite would replace", count(kept, "existing key", "existing keys"));
+    }
+    let mut json = json!({ "stored": keys + internal, "prefix": prefix });
+    if selection.only.is_some() {
+        json["kept"] = json!(kept);
+    }
+    out::result(cluster, json, text)?;
     require_none_skipped(skipped)
+}
+
+/// Writes the state at a point in an archive to a temporary backup file. Returns `None` for any other source.
+fn save_replayed(archive: &str, point: PointArgs) -> Outcome<Option<NamedTempFile>> {
+    let Some(until) = point.until else { return Ok(None) };
+    let mut replayed = replay(archive, until, point.timeline.or_else(|| store_timeline(archive)))?;
+    let saved = NamedTempFile::new().and_then(|mut file| io::copy(&mut replayed, &mut file).map(|_| file));
+    saved.map(Some).map_err(|error| {
+        Failure::io("could not save the replayed keys", &error).hint("Set TMPDIR to a directory with more free space.")
+    })
 }
 
 #[derive(Clone, Copy, Default)]
@@ -62,24 +120,64 @@ struct Stored {
     keys: u64,
     /// Number of internal rows, such as Redis scripts.
     internal: u64,
+    /// Number of keys that were not stored because they exist.
+    kept: u64,
 }
 
 /// Stores all batches.
-async fn store(level: &Level, mut batches: mpsc::Receiver<Batch>) -> Outcome<Stored> {
+async fn store(level: &Level, mut batches: mpsc::Receiver<Vec<Record>>, overwrites: bool) -> Outcome<Stored> {
     let mut stored = Stored::default();
-    while let Some(Batch { writes, keys, internal, .. }) = batches.recv().await {
-        level.write(writes).await.map_err(|error| interrupted(error.into(), stored))?;
-        stored = Stored { keys: stored.keys + keys - internal, internal: stored.internal + internal };
+    while let Some(mut batch) = batches.recv().await {
+        let offered = batch.len();
+        let written = if overwrites { put_all(level, &batch).await } else { put_absent(level, &mut batch).await };
+        written.map_err(|failure| interrupted(failure, stored))?;
+        let keys = batch.iter().filter(|record| is_client_key(&record.key)).count();
+        stored.keys += keys as u64;
+        stored.internal += (batch.len() - keys) as u64;
+        stored.kept += (offered - batch.len()) as u64;
     }
     Ok(stored)
 }
 
+async fn put_all(level: &Level, batch: &[Record]) -> Outcome {
+    let mut writes = WriteBatch::default();
+    for Record { key, value, ttl } in batch {
+        match ttl {
+            None => writes.put(key, value),
+            Some(left) => writes.put_with(key, value, *left),
+        };
+    }
+    level.write(writes).await?;
+    Ok(())
+}
+
+/// Stores the keys that do not exist, and removes the others from `batch`. Each retry has fewer keys, unless clients
+/// keep creating and deleting them.
+async fn put_absent(level: &Level, batch: &mut Vec<Record>) -> Outcome {
+    while !batch.is_empty() {
+        let put = |Record { key, value, ttl }: &Record| Step::Put {
+            key: key.clone(),
+            value: value.clone(),
+            expiry: ttl.map_or(Expiry::Never, Expiry::After),
+        };
+        let conditions = batch.iter().map(|record| Condition::Absent(record.key.clone())).collect();
+        let then = batch.iter().map(put).collect();
+        if level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await?.succeeded() {
+            break;
+        }
+        let mut exists = level.contains_many(batch.iter().map(|record| &record.key)).await?.into_iter();
+        batch.retain(|_| exists.next() == Some(false));
+    }
+    Ok(())
+}
+
 /// Stores the Redis collections. Returns `stored` with their number added.
 async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: Stored) -> Outcome<Stored> {
-    while let Some(Written { stored: more, mut rejected, .. }) =
+    while let Some(Written { stored: more, kept, mut rejected, .. }) =
         writer.write_batch().await.map_err(|failure| interrupted(failure, stored))?
     {
         stored.keys += more;
+        stored.kept += kept;
         if let Some((_, failure)) = rejected.pop() {
             return Err(interrupted(failure, stored));
         }
@@ -92,16 +190,6 @@ fn interrupted(failure: Failure, stored: Stored) -> Failure {
     failure.hint(format!("{stored} stored so far. Run the command again to store the rest."))
 }
 
-/// Keys that are stored together.
-#[derive(Default)]
-struct Batch {
-    writes: WriteBatch,
-    keys: u64,
-    /// The part of `keys` that is internal rows.
-    internal: u64,
-    bytes: usize,
-}
-
 /// A backup's Redis collections.
 struct Collections {
     spool: Spool,
@@ -112,29 +200,42 @@ struct Collections {
 }
 
 /// Reads a backup's keys, and sends all except the Redis collections in batches.
-fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<Batch>) -> Outcome<Collections> {
+fn read_keys(
+    open: impl Fn() -> Outcome<Source>,
+    selection: &Selection,
+    batches: mpsc::Sender<Vec<Record>>,
+) -> Outcome<Collections> {
     // The first pass verifies the whole backup before anything is stored. It also finds the log time that the deadlines
     // are relative to, and the claims of renamed collections.
     let mut claims = HashSet::new();
-    let summary = Source::open(backup, loss)?.read_keys(|key| {
+    let summary = open()?.read_keys(|key| {
         claims.extend(split_claim(&key.key).map(|_| [key.key.to_vec(), key.value.to_vec()]));
         Ok(())
     })?;
-    let send = |batch: Batch| -> Result<()> {
+    let send = |batch: Vec<Record>| -> Result<()> {
         batches
             .blocking_send(batch)
             .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
-    let mut batch = Batch::default();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     let mut spool = Spool::default();
     let mut failure = None;
     let mut skipped = 0;
-    let read = Source::open(backup, loss)?.read_keys(|key| {
+    let read = open()?.read_keys(|key| {
         let ttl = time_to_live(&key, &summary);
-        if ttl == Some(Duration::ZERO) {
+        let row = Row::of(&key.key, &key.value);
+        let is_wanted = match &row {
+            // A renamed collection's elements may still be under its former key.
+            Row::Element(owner) => selection.includes(&owner.key) || !claims.is_empty(),
+            // Redis functions and settings have no meaning under another key, and must not replace the current ones.
+            Row::Setting => selection.prefix.is_empty() && selection.only.is_none(),
+            _ => selection.includes(&key.key),
+        };
+        if !is_wanted || ttl == Some(Duration::ZERO) {
             return Ok(());
         }
-        if let Row::Head(collection) = Row::of(&key.key, &key.value)
+        if let Row::Head(collection) = row
             && !collection.claims().into_iter().all(|(row, claim)| claims.contains(&[row.into(), claim.into()]))
         {
             warn_of_forged_head(&key.key);
@@ -144,25 +245,18 @@ fn read_keys(backup: &str, prefix: &[u8], loss: LossArgs, batches: mpsc::Sender<
         let added = spool.add(0, Record { key: key.key, value: key.value, ttl });
         let added = added.map_err(|error| StorageError::Stopped(failure.insert(error).to_string()))?;
         let Some(Record { key, value, ttl }) = added else { return Ok(()) };
-        // Redis functions and settings have no meaning under another key, and must not replace the current ones.
-        if !prefix.is_empty() && Row::of(&key, &value) == Row::Setting {
+        let key = with_prefix(&key, selection.prefix.as_bytes());
+        // A condition repeats the key.
+        bytes += key.len() * if selection.overwrites { 1 } else { 2 } + value.len();
+        batch.push(Record { key, value, ttl });
+        if batch.len() < BATCH_KEYS && bytes < BATCH_BYTES {
             return Ok(());
         }
-        let name = with_prefix(&key, prefix);
-        match ttl {
-            None => batch.writes.put(&name, &value),
-            Some(left) => batch.writes.put_with(&name, &value, left),
-        };
-        batch.keys += 1;
-        batch.internal += u64::from(!is_client_key(&name));
-        batch.bytes += name.len() + value.len();
-        if batch.keys < BATCH_KEYS && batch.bytes < BATCH_BYTES {
-            return Ok(());
-        }
+        bytes = 0;
         send(mem::take(&mut batch))
     });
     read.map_err(|error| failure.unwrap_or(error))?;
-    if batch.keys > 0 {
+    if !batch.is_empty() {
         // A failed write reports its own error.
         let _ = send(batch);
     }

@@ -1,5 +1,6 @@
 //! Commands for backups, and for the data of stopped nodes.
 
+mod archive;
 mod backup;
 mod doctor;
 mod import;
@@ -27,6 +28,7 @@ use serde_json::{Value as Json, json};
 use tokio::task;
 
 pub(crate) use self::{
+    archive::{ArchiveCommand, archive},
     backup::{BackupArgs, backup},
     doctor::{DoctorArgs, doctor},
     import::{ImportArgs, import},

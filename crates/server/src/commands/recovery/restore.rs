@@ -1,4 +1,4 @@
-//! `coracle restore`: creates a cluster from a backup.
+//! `coracle restore`: creates a cluster from a backup or an archive.
 
 use clap::Args;
 use coracle::{
@@ -9,7 +9,10 @@ use coracle::{
 use serde_json::json;
 
 use super::{
-    LossArgs, RevisionArgs, Summary, as_json, blocking, describe, load,
+    LossArgs, RevisionArgs, Summary,
+    archive::{PointArgs, replay},
+    as_json, blocking, describe,
+    load::{self, Selection},
     source::{Source, unreadable},
 };
 use crate::{
@@ -26,24 +29,27 @@ use crate::{
 const RESTORE_HELP: &str = "\
 BACKUP is a file written by `coracle backup`, - for standard input, or a stopped node's data directory (or a copy of it).
 If that directory is damaged and writes would be missing, the command fails with exit code 65, unless you add --accept-data-loss.
+With --until, BACKUP is an archive from `coracle serve --archive`. Replaying it needs room for the data in TMPDIR.
 
 By default, the command creates the data directory for the first node of a new cluster. Start that node, then add the others.
 The new cluster has its own ID, so it rejects the old cluster's nodes and clients.
 Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 
 With --prefix, the keys are loaded into a running cluster instead, overwriting existing keys of the same name. Redis collections are copied whole, leased keys get a TTL instead, and users are not restored.
+--only does the same for the keys that start with a prefix, but keeps existing keys unless you add --overwrite. Neither option deletes keys.
 
 If the command is interrupted, run it again.
 
 Examples:
   coracle restore monday.backup
   coracle restore monday.backup --storage file:/var/lib/coracle/coracle-data
-  coracle restore monday.backup --prefix monday/";
+  coracle restore monday.backup --prefix monday/
+  coracle restore /mnt/backups/shop --until 2027-01-02T09:30:00Z --only orders/";
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = RESTORE_HELP)]
 pub(crate) struct RestoreArgs {
-    /// Backup file or data directory to restore from
+    /// Backup file, data directory or archive to restore from
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
     /// Storage for the new cluster's first node, as in `coracle serve`. Default: ./coracle-data
@@ -57,14 +63,23 @@ pub(crate) struct RestoreArgs {
     /// Load the keys into a running cluster, under this prefix
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
     pub(crate) prefix: Option<String>,
+    /// Load only the keys with this prefix into a running cluster, and keep existing keys
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
+    pub(crate) only: Option<String>,
+    /// With --only: replace existing keys of the same name
+    #[arg(long, requires = "only")]
+    pub(crate) overwrite: bool,
+    #[command(flatten)]
+    pub(crate) point: PointArgs,
     #[command(flatten)]
     pub(crate) loss: LossArgs,
 }
 
 pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome {
-    let RestoreArgs { backup, storage, cluster: name, start: revision, prefix, loss } = args;
-    if let Some(prefix) = prefix {
-        return load::load(cluster, backup, prefix, loss).await;
+    let RestoreArgs { backup, storage, cluster: name, start: revision, prefix, only, overwrite, point, loss } = args;
+    if prefix.is_some() || only.is_some() {
+        let selection = Selection { overwrites: overwrite || only.is_none(), prefix: prefix.unwrap_or_default(), only };
+        return load::load(cluster, backup, selection, point, loss).await;
     }
     if storage == Some(StorageUrl::Memory) {
         return Err(Failure::new(
@@ -72,7 +87,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
             "cannot restore to `memory:` storage: the data would be lost when the command exits",
         ));
     }
-    let (json, text) = blocking(move || create(&backup, storage, &name, revision, loss)).await?;
+    let (json, text) = blocking(move || create(&backup, storage, &name, revision, point, loss)).await?;
     out::result(cluster, json, text)
 }
 
@@ -112,6 +127,7 @@ fn create(
     given: Option<StorageUrl>,
     name: &str,
     start: RevisionArgs,
+    point: PointArgs,
     loss: LossArgs,
 ) -> Outcome<Summary> {
     let storage = match given.clone() {
@@ -120,7 +136,10 @@ fn create(
     };
     // Opening the source can take minutes.
     let pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
-    let mut source = Source::open(backup, loss)?;
+    let mut source = match point.until {
+        Some(until) => Source::of_reader(backup, replay(backup, until, point.timeline)?),
+        None => Source::open(backup, loss)?,
+    };
     let bar = progress::of_file(source.input.bytes);
     let restored = restore_node(&pending, name, &mut bar.wrap_read(&mut source.input.reader), start.requested());
     bar.finish_and_clear();

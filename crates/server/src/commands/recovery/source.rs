@@ -11,6 +11,7 @@ use coracle::{
 
 use super::{
     LossArgs,
+    archive::is_archive,
     read_only::{Openable, openable},
     salvage, warn_of_other_groups,
 };
@@ -34,10 +35,17 @@ impl Source {
     pub(super) fn open(place: &str, loss: LossArgs) -> Outcome<Source> {
         let path = Path::new(place);
         match place.parse::<StorageUrl>() {
+            _ if path.is_dir() && is_archive(path) => Err(Failure::new(Code::Usage, format!("{place} is an archive"))
+                .hint("Use `coracle restore` with --until TIME, or with --until latest.")),
             _ if path.is_dir() => Source::of_node(place, &directory(path)?, loss),
             Ok(url) if !path.exists() => Source::of_node(place, &url, loss),
             _ => Ok(Source { input: Input::open(path)?, _node: None }),
         }
+    }
+
+    /// Wraps a backup that is being streamed from elsewhere.
+    pub(super) fn of_reader(name: &str, reader: impl Read + Send + 'static) -> Source {
+        Source { input: Input { name: name.to_owned(), reader: Box::new(reader), bytes: None }, _node: None }
     }
 
     fn of_node(name: &str, url: &StorageUrl, loss: LossArgs) -> Outcome<Source> {
@@ -67,7 +75,7 @@ impl Source {
         let contents = read(reader, bytes, visit).map_err(|error| unreadable(&name, &error))?;
         contents.key_values.or(contents.store).ok_or_else(|| {
             Failure::new(Code::Configuration, format!("{name} contains no keys: it belongs to {}", contents.machine))
-                .hint("Omit --prefix to restore it as a new cluster.")
+                .hint("Omit --prefix and --only to restore it as a new cluster.")
         })
     }
 }

@@ -1,0 +1,159 @@
+//! `coracle archive`, and the archive as a source for `coracle restore`.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
+
+use bytesize::ByteSize;
+use clap::{Args, Subcommand};
+use coracle_archive::{Archive, ArchiveError, Directory, Point, Replayed, Timeline, TimelineId, Until, Verified};
+use serde_json::{Value as Json, json};
+
+use super::{Summary, blocking};
+use crate::common::{
+    connect::ClusterArgs,
+    exit::{Code, Failure, Outcome},
+    out, parse,
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ArchiveCommand {
+    /// List the times and revisions that can be restored
+    List(ArchiveArgs),
+    /// Check every object, and replay the log
+    ///
+    /// The replay needs room for the data in TMPDIR. Exits with 65 if the archive is damaged, or a group has no
+    /// snapshot.
+    Verify(ArchiveArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ArchiveArgs {
+    /// The archive's directory
+    #[arg(value_name = "ARCHIVE", value_parser = parse::archive)]
+    archive: PathBuf,
+}
+
+/// The point that `coracle restore` takes from an archive.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct PointArgs {
+    /// Restore an archive as of this UTC time, such as 2027-01-02T09:30:00Z, as of a revision, or as of "latest"
+    #[arg(long, value_name = "TIME", value_parser = parse::until)]
+    pub(super) until: Option<Until>,
+    /// With --until: the timeline to restore, if `coracle archive list` shows several
+    #[arg(long, value_name = "ID", requires = "until")]
+    pub(super) timeline: Option<TimelineId>,
+}
+
+fn open(path: &Path) -> Archive {
+    Archive::plaintext(Directory::new(path))
+}
+
+/// Returns whether a directory holds an archive.
+pub(super) fn is_archive(path: &Path) -> bool {
+    open(path).timelines().is_ok_and(|timelines| !timelines.is_empty())
+}
+
+/// Returns the timeline that holds the keys, if the archive has one typed state machine with the store beside it.
+pub(super) fn store_timeline(place: &str) -> Option<TimelineId> {
+    match &open(Path::new(place)).timelines().ok()?[..] {
+        [typed, store] if store.is_store && !typed.is_store && typed.cluster == store.cluster => Some(store.id),
+        _ => None,
+    }
+}
+
+/// Rebuilds the keys at a point in an archive, and reports the point that it has reached.
+pub(super) fn replay(place: &str, until: Until, timeline: Option<TimelineId>) -> Outcome<Replayed> {
+    let path = parse::archive(place).map_err(|reason| Failure::new(Code::Usage, reason))?;
+    if path.is_file() {
+        return Err(Failure::new(Code::Usage, format!("--until needs an archive, but {place} is a file")));
+    }
+    let replayed =
+        timeline.into_iter().fold(open(&path).replay(until), |replay, id| replay.timeline(id)).key_values()?;
+    out::message(format_args!("replayed the archive up to {}", replayed.point()));
+    Ok(replayed)
+}
+
+pub(crate) async fn archive(cluster: &ClusterArgs, command: ArchiveCommand) -> Outcome {
+    let (json, text) = blocking(move || match command {
+        ArchiveCommand::List(args) => list(&args.archive),
+        ArchiveCommand::Verify(args) => verify(&args.archive),
+    })
+    .await?;
+    out::result(cluster, json, text)
+}
+
+fn list(path: &Path) -> Outcome<Summary> {
+    let timelines = open(path).timelines()?;
+    if timelines.is_empty() {
+        return Err(ArchiveError::NotFound { requested: None }.into());
+    }
+    let json = json!({ "timelines": Vec::from_iter(timelines.iter().map(as_json)) });
+    Ok((json, Vec::from_iter(timelines.iter().map(describe)).join("\n")))
+}
+
+fn verify(path: &Path) -> Outcome<Summary> {
+    let verified = open(path).verify(&env::temp_dir())?;
+    let timelines = || verified.iter().map(|it| &it.timeline);
+    let is_restorable = |one: &Timeline| {
+        timelines().any(|other| (other.cluster, other.group) == (one.cluster, one.group) && !other.ranges.is_empty())
+    };
+    if let Some(Timeline { cluster, group, .. }) = timelines().find(|timeline| !is_restorable(timeline)) {
+        let text = format!("group {group} of cluster {cluster} cannot be restored: it has no complete snapshot");
+        return Err(Failure::new(Code::Damaged, text));
+    }
+    let summarize = |Verified { timeline, is_replayed, .. }: &Verified| {
+        let mut json = as_json(timeline);
+        json["replayed"] = json!(is_replayed);
+        let verdict = if *is_replayed { "intact, and replayed" } else { "intact, but not replayed" };
+        (json, format!("{}\n  {verdict}", describe(timeline)))
+    };
+    let (json, texts): (Vec<Json>, Vec<String>) = verified.iter().map(summarize).unzip();
+    Ok((json!({ "timelines": json }), texts.join("\n")))
+}
+
+fn describe(timeline: &Timeline) -> String {
+    let Timeline { id, cluster, group, is_store, ranges, bytes, .. } = timeline;
+    let role = if *is_store { " (the store beside a typed state machine)" } else { "" };
+    let mut text = format!("timeline {id}: cluster {cluster}, group {group}{role}, {}", ByteSize(*bytes));
+    for range in ranges {
+        text += &format!("\n  {} to {}", range.start(), range.end());
+    }
+    if ranges.is_empty() { text + "\n  no snapshot yet" } else { text }
+}
+
+fn as_json(timeline: &Timeline) -> Json {
+    let point =
+        |point: &Point| json!({ "index": point.index.0, "time": point.time.map(|time| Until::Time(time).to_string()) });
+    let ranges = timeline.ranges.iter().map(|range| json!({ "from": point(range.start()), "to": point(range.end()) }));
+    json!({
+        "id": timeline.id.to_string(),
+        "cluster": timeline.cluster.to_string(),
+        "group": timeline.group,
+        "store": timeline.is_store,
+        "bytes": timeline.bytes,
+        "ranges": Vec::from_iter(ranges),
+    })
+}
+
+impl From<ArchiveError> for Failure {
+    fn from(error: ArchiveError) -> Failure {
+        let text = error.to_string();
+        match error {
+            ArchiveError::Store { .. } => Failure::new(Code::Io, text),
+            ArchiveError::Damaged { .. } => Failure::new(Code::Damaged, text)
+                .hint("Points before the damage, or after a later snapshot, can still be restored with --until."),
+            ArchiveError::NotFound { .. } => Failure::new(Code::NotFound, text),
+            ArchiveError::Ambiguous { .. } => Failure::new(Code::Usage, text)
+                .hint("Run `coracle archive list` to compare them, and pass one to --timeline."),
+            ArchiveError::Unreachable { .. } => Failure::new(Code::NotFound, text)
+                .hint("Pass a time or a revision in that range to --until. If nothing was written since, use `--until latest`."),
+            ArchiveError::UnknownTime { .. } => {
+                Failure::new(Code::NotFound, text).hint("Pass one of those indexes, or another time, to --until.")
+            }
+            ArchiveError::Replay(error) => Failure::new(Failure::from(error).code, text),
+            _ => Failure::new(Code::Configuration, text),
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Continuous backup with the binary.
+
+use std::{fs, path::Path};
+
+use coracle_tests::{
+    cli::coracle,
+    cluster::Cluster,
+    wait::{eventually, wait_until},
+};
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+/// Waits until the archive can restore `revision`, and returns the time that it lists for its end.
+fn wait_for_archive(archive: &str, revision: u64) -> String {
+    eventually("the archive has the write", || {
+        let listed = coracle(["archive", "list", archive, "--json"]);
+        let end = (listed.code == Some(0)).then(|| listed.json()["timelines"][0]["ranges"][0]["to"].clone());
+        let end = end.filter(|end| end["index"].as_u64() >= Some(revision));
+        end.and_then(|end| Some(end["time"].as_str()?.to_owned())).ok_or(format!("{listed:?}"))
+    })
+}
+
+#[test]
+fn c40_archive_survives_a_leader_kill_and_undoes_a_clear() {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = folder.path().join("archive");
+    let archive = text(&directory);
+    let mut cluster = Cluster::start(&["--archive", &archive, "--archive-plaintext"]);
+    let write = |cluster: &Cluster, args: &[&str]| {
+        cluster.cli(&[args, &["--timeout", "60s"]].concat()).expect(0);
+        cluster.statuses().iter().filter_map(|status| status["commit"].as_u64()).max().unwrap()
+    };
+    let revision = write(&cluster, &["put", "orders/1", "paddle"]);
+    wait_until("status names the missing directory", || cluster.cli(&["status"]).stdout.contains(&archive));
+    fs::create_dir(&directory).unwrap();
+    wait_for_archive(&archive, revision);
+
+    write(&cluster, &["put", "orders/2", "oar"]);
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    let before = wait_for_archive(&archive, write(&cluster, &["put", "other", "1"]));
+    wait_for_archive(&archive, write(&cluster, &["clear", "--all"]));
+    write(&cluster, &["put", "orders/2", "sail"]);
+    cluster.cli(&["restore", &archive, "--until", &before, "--only", "orders/", "--timeout", "60s"]).expect(0);
+    assert_eq!(cluster.cli(&["scan"]).expect(0).stdout, "orders/1\tpaddle\norders/2\tsail\n");
+    drop(cluster);
+
+    assert!(coracle(["archive", "verify", &archive]).expect(0).stdout.contains("intact, and replayed"));
+    let elsewhere = format!("file:{}", text(&folder.path().join("data")));
+    coracle(["restore", &archive, "--storage", &elsewhere]).expect(2).stderr_has(&["--until"]);
+    let too_late = ["restore", &archive, "--storage", &elsewhere, "--until", "2999-01-01T00:00:00Z"];
+    coracle(too_late).expect(1).stderr_has(&["covers"]);
+    let restored = Cluster::configured(1, &[], |nodes| {
+        let storage = format!("file:{}", text(&nodes[0].data));
+        coracle(["restore", &archive, "--until", &before, "--storage", &storage]).expect(0);
+        nodes[0].peers.clear();
+    });
+    assert_eq!(restored.cli(&["scan"]).expect(0).stdout, "orders/1\tpaddle\norders/2\toar\nother\t1\n");
+}
