@@ -28,7 +28,11 @@ pub(super) async fn first_entry(main: WeakNode, link: Arc<Link>) -> Bytes {
             (StoreRecord::Created(first), Some(main))
                 if probes::STORE_CREATED_AGAIN.is_on() && !lists(&first, &main) =>
             {
-                return Membership::of_voters([main.id()]).encode();
+                let status = main.raft_status();
+                if let Some(own) = status.membership.node(main.id()) {
+                    let own = NodeRecord { role: MemberRole::Voter, ..own.clone() };
+                    return Membership::new(ClusterId(main.id().0), vec![own]).with_format(status.format()).encode();
+                }
             }
             (StoreRecord::Created(first), _) => return first,
             (StoreRecord::Offered(offers), Some(main)) => creation.propose_next(&main, &offers).await,

@@ -3,7 +3,7 @@
 //! It runs in a node's process, with its own storage and ports. Its second release adds the store.
 
 mod external;
-pub(crate) mod leading;
+mod leading;
 
 use std::{
     collections::BTreeMap,

@@ -37,7 +37,7 @@ use crate::{
     application::journal::{Command, Entry, FirstJournal, Journal, Line, SecondJournal, convert, lines},
     clients::{ADMIN, APPLICATION, Clients, Failure, Outcome, STRANGER, User, eventually},
     os::{self, Host},
-    service::{self, NAME, Release, leading::SEEN_LEN},
+    service::{self, NAME, Release},
     shape::{millis, pick, up_to},
     trace::{count, note, violation},
 };
@@ -245,7 +245,6 @@ impl Service {
         let is_upgraded = (1..=clients.shape.nodes).all(|host| service::installed(host) != Release::First);
         let mut seen = self.seen.lock();
         lines.iter().for_each(|line| seen.add(line, is_upgraded));
-        SEEN_LEN.store(seen.len(), Relaxed);
         count("service responses checked");
     }
 
