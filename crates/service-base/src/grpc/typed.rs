@@ -97,7 +97,7 @@ struct Admitted<'a> {
 struct Answered {
     response: pb::TypedResponse,
     /// Covers the response until the transport charges for it.
-    _memory: Memory,
+    memory: Memory,
 }
 
 struct Memory(Reservation);
@@ -214,7 +214,7 @@ impl TypedService {
 impl Answered {
     fn new(outcome: std::result::Result<Bytes, TypedError>, mut memory: Memory) -> Result<Answered> {
         memory.0.resize(outcome.as_ref().map_or(0, Bytes::len));
-        Ok(Answered { response: outcome_to_wire(outcome)?, _memory: memory })
+        Ok(Answered { response: outcome_to_wire(outcome)?, memory })
     }
 }
 

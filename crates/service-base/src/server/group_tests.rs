@@ -98,8 +98,10 @@ async fn c39_member_without_the_store_serves_nobody_and_does_not_let_its_only_vo
     cluster.node(1).typed::<Counter>().unwrap().query(()).await.unwrap();
     let servers = serve_all(&cluster, |_| grpc().typed::<Counter>()).await;
     let anonymous = counter::<Counter>(&servers[1..], patient().with_deadline(Duration::from_secs(1)));
-    let refused = anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
-    assert!(refused.to_string().contains("does not run its cluster's key-value store"), "{refused}");
+    anonymous.with_consistency(coracle::Consistency::Stale).query(()).await.unwrap_err();
+    let client = connect(&servers[1..], patient());
+    let problems = client.problems(&client.endpoints()[0]).await.unwrap().problems;
+    assert!(problems.iter().any(|problem| problem.next_step.contains("key_value_store(true)")), "{problems:?}");
     let refused = connect(&servers[..1], as_user("root")).leave(cluster.node(0).id().0).await.unwrap_err();
     assert!(refused.to_string().contains("only voter"), "{refused}");
 }

@@ -276,11 +276,9 @@ async fn c34_slow_reader_gets_more_answers_than_fit_in_the_budget() {
     let mut replies = Raw::connect(&servers[0], "").await.0.pipeline(requests).await.unwrap().into_inner();
     let mut received = replies.message().await.unwrap().unwrap().replies;
 
-    // An overdrawn budget would close the slow reader's connection.
+    // An overdrawn budget would close the slow reader's connection. So does a pause of two seconds.
     let other = RemoteHandle::<Padding>::new(connect(&servers, patient()), "padding");
-    for _ in 0..QUERIES {
-        assert_eq!(other.query(1).await.unwrap(), "x");
-    }
+    assert_eq!(other.query(1).await.unwrap(), "x");
     while let Some(message) = replies.message().await.unwrap() {
         received.extend(message.replies);
     }

@@ -24,6 +24,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::{Answered, TypedService};
 use crate::grpc::pipeline::{ANSWER_OVERHEAD, Executor};
 
+/// Size of the answers that the stream takes at once. It charges for them only after their reservations have ended, and
+/// waiting queries may take that memory in between.
+const HANDOVER_BYTES: usize = 256 << 10;
 const PANICKED: &str = "the node panicked while it handled the request; see its log";
 
 type Batch = Vec<pb::TypedCall>;
@@ -87,10 +90,15 @@ impl Executor for TypedExecutor {
     }
 
     fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answered>)>) -> Poll<()> {
-        match self.answers.poll_recv_many(cx, answers, usize::MAX) {
-            Poll::Ready(1..) => Poll::Ready(()),
-            _ => Poll::Pending,
+        let before = answers.len();
+        let mut bytes = 0;
+        while bytes < HANDOVER_BYTES
+            && let Poll::Ready(Some((id, answer))) = self.answers.poll_recv(cx)
+        {
+            bytes += answer.as_ref().map_or(0, |answered| answered.memory.0.bytes());
+            answers.push((id, answer));
         }
+        if answers.len() > before { Poll::Ready(()) } else { Poll::Pending }
     }
 
     fn encode(&self, id: u64, answer: Result<Answered>) -> (pb::TypedReply, usize) {
