@@ -172,7 +172,7 @@ pub mod internal {
     pub mod probes;
 
     pub use coracle_node::{
-        Node as GroupNode, StoredSnapshots,
+        Node as GroupNode,
         internal::{OtherGroups, read_entries},
     };
 

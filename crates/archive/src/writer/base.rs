@@ -1,9 +1,7 @@
 //! Uploads snapshots, from which restores start.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use coracle::{core::SnapshotMeta, internal::StoredSnapshots, storage::StorageError};
+use coracle::{BackupError, internal::StoredSnapshot};
 use tokio::time::sleep;
 
 use super::{
@@ -63,26 +61,28 @@ impl Leader<'_> {
         let node = self.writer.node()?;
         let taken = node.snapshot().await.map_err(Failure::Snapshot)?;
         let time = to_millis((self.writer.archive.clock)());
-        let snapshots = Arc::new(node.stored_snapshots());
+        let snapshots = node.stored_snapshots();
         let machine = node.machine_id().clone();
         drop(node);
-        let latest = self.writer.blocking({
-            let snapshots = snapshots.clone();
-            move |_| snapshots.latest()
-        });
-        let meta = latest.await?.filter(|meta| meta.last_included_index >= taken).ok_or(Failure::Superseded)?;
+        let mut snapshot = self.writer.blocking(move |_| StoredSnapshot::latest(snapshots)).await?;
+        let meta = snapshot.meta();
         let index = meta.last_included_index;
+        if index < taken {
+            return Err(BackupError::Superseded.into());
+        }
         let id = new_id()?;
         let head = Head::new(machine, meta.membership.cluster, meta.last_included_term, meta.membership.format());
-        let mut reader = SnapshotReader { snapshots, meta, offset: 0, checksum: crc32fast::Hasher::new() };
         let mut parts = 0;
         let mut bytes = 0;
         let part_name = move |number| Name { run, file: File::Part { index, id, number } };
         let uploading = async {
             loop {
                 let part;
-                (part, reader) = self.writer.blocking(move |_| reader.next_part().map(|part| (part, reader))).await?;
-                let Some(part) = part else { break };
+                let read = move |_: &_| snapshot.read(PART_BYTES).map(|part| (part, snapshot));
+                (part, snapshot) = self.writer.blocking(read).await?;
+                if part.is_empty() {
+                    break;
+                }
                 bytes += self.put(part_name(parts), part).await;
                 parts += 1;
             }
@@ -106,28 +106,5 @@ impl Leader<'_> {
             self.writer.blocking(move |archive| archive.put(&name, &payload))
         };
         self.retry(Task::Part, put).await
-    }
-}
-
-struct SnapshotReader {
-    snapshots: Arc<StoredSnapshots>,
-    meta: SnapshotMeta,
-    offset: u64,
-    checksum: crc32fast::Hasher,
-}
-
-impl SnapshotReader {
-    /// Returns the next part, or `None` once the whole snapshot has been read and found intact.
-    fn next_part(&mut self) -> Result<Option<Bytes>, Failure> {
-        let mut part = Bytes::new();
-        if self.offset < self.meta.size {
-            part = self.snapshots.read(self.meta.content, self.offset, PART_BYTES)?.ok_or(Failure::Superseded)?;
-        }
-        if part.is_empty() && (self.offset, self.checksum.clone().finalize()) != (self.meta.size, self.meta.checksum) {
-            return Err(StorageError::damaged("the node's snapshot", "checksum mismatch").into());
-        }
-        self.offset += part.len() as u64;
-        self.checksum.update(&part);
-        Ok(Some(part).filter(|part| !part.is_empty()))
     }
 }

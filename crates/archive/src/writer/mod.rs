@@ -10,10 +10,9 @@ mod retention;
 use std::{sync::Arc, time::Duration};
 
 use coracle::{
-    RequestError, SubscriptionError,
+    BackupError, RequestError, SubscriptionError,
     core::{Role, Status, Term},
     internal::{ArchivedGroup, Archiver, GroupNode},
-    storage::StorageError,
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -45,9 +44,7 @@ enum Failure {
     #[error("cannot take a snapshot: {0}")]
     Snapshot(RequestError),
     #[error("cannot read the snapshot: {0}")]
-    Storage(#[from] StorageError),
-    #[error("a newer snapshot has replaced the one being uploaded")]
-    Superseded,
+    Reading(#[from] BackupError),
     #[error("this node's state differs from the other replicas, so it uploads no snapshot")]
     Suspect,
     #[error("cannot get random numbers: {0}")]

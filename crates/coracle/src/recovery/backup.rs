@@ -65,11 +65,10 @@ impl Node {
         }
         self.snapshot().await?;
         let snapshots = self.stored_snapshots();
-        let (meta, snapshots) =
-            blocking(move || Ok((snapshots.latest()?.ok_or(BackupError::Superseded)?, snapshots))).await?;
+        let snapshot = blocking(move || StoredSnapshot::latest(snapshots)).await?;
         // This follows the snapshot, because one that records the store cannot be restored without it.
         let store = self.store_backup().await?;
-        Ok(Backup::of_snapshot(machine, snapshots, meta, store))
+        Ok(Backup::of_snapshot(machine, snapshot, store))
     }
 
     /// Starts a backup of the key-value store beside this group, if the cluster has one.
@@ -114,15 +113,15 @@ pub struct Backup {
 
 enum Source {
     KeyValue(Box<dyn SnapshotSource>),
-    Snapshot(Box<FramedSnapshot>),
+    Snapshot(Box<StoredSnapshot>, Encoder),
 }
 
-struct FramedSnapshot {
+/// Reads and verifies one of a node's snapshots. The methods block.
+pub struct StoredSnapshot {
     snapshots: StoredSnapshots,
     meta: SnapshotMeta,
     offset: u64,
     checksum: crc32fast::Hasher,
-    encoder: Encoder,
 }
 
 impl Backup {
@@ -143,12 +142,8 @@ impl Backup {
         Ok(Backup { index: Index(revision.0), head, source: Some(Source::KeyValue(source)), store: None })
     }
 
-    fn of_snapshot(
-        machine: MachineId,
-        snapshots: StoredSnapshots,
-        meta: SnapshotMeta,
-        store: Option<Box<dyn SnapshotSource>>,
-    ) -> Backup {
+    fn of_snapshot(machine: MachineId, snapshot: StoredSnapshot, store: Option<Box<dyn SnapshotSource>>) -> Backup {
+        let meta = snapshot.meta();
         let index = meta.last_included_index;
         let term = meta.last_included_term;
         let membership = &meta.membership;
@@ -156,8 +151,7 @@ impl Backup {
         let mut encoder = Encoder::default();
         let header = Header { machine, origin: Some(origin) };
         let head = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };
-        let snapshot = FramedSnapshot { snapshots, meta, offset: 0, checksum: crc32fast::Hasher::new(), encoder };
-        Backup { index, head, source: Some(Source::Snapshot(Box::new(snapshot))), store }
+        Backup { index, head, source: Some(Source::Snapshot(Box::new(snapshot), encoder)), store }
     }
 
     /// Returns the index of the last log entry that the backup includes. To follow later changes,
@@ -241,9 +235,9 @@ impl Backup {
         match &mut self.source {
             None => Ok(None),
             Some(Source::KeyValue(source)) => Ok(source.read(PIECE_BYTES)?),
-            Some(Source::Snapshot(snapshot)) => {
-                let payload = snapshot.read()?;
-                let frame = snapshot.encoder.frame(&payload);
+            Some(Source::Snapshot(snapshot, encoder)) => {
+                let payload = snapshot.read(PIECE_BYTES)?;
+                let frame = encoder.frame(&payload);
                 if payload.is_empty() {
                     self.source = self.store.take().map(Source::KeyValue);
                 }
@@ -269,12 +263,23 @@ impl fmt::Debug for Backup {
     }
 }
 
-impl FramedSnapshot {
+impl StoredSnapshot {
+    /// Opens the newest snapshot.
+    pub fn latest(snapshots: StoredSnapshots) -> Result<StoredSnapshot, BackupError> {
+        let meta = snapshots.latest()?.ok_or(BackupError::Superseded)?;
+        Ok(StoredSnapshot { snapshots, meta, offset: 0, checksum: crc32fast::Hasher::new() })
+    }
+
+    /// Returns the snapshot's metadata.
+    pub fn meta(&self) -> &SnapshotMeta {
+        &self.meta
+    }
+
     /// Returns the next chunk. An empty chunk marks the end, and is returned only if the snapshot is intact.
-    fn read(&mut self) -> Result<Bytes, BackupError> {
+    pub fn read(&mut self, bytes_max: usize) -> Result<Bytes, BackupError> {
         let mut piece = Bytes::new();
         if self.offset < self.meta.size {
-            piece = self.snapshots.read(self.meta.content, self.offset, PIECE_BYTES)?.ok_or(BackupError::Superseded)?;
+            piece = self.snapshots.read(self.meta.content, self.offset, bytes_max)?.ok_or(BackupError::Superseded)?;
         }
         self.offset += piece.len() as u64;
         self.checksum.update(&piece);

@@ -25,6 +25,7 @@ pub(crate) mod internal {
     #[cfg(feature = "file-redb")]
     pub use super::salvage::Salvage;
     pub use super::{
+        backup::StoredSnapshot,
         directory::{is_recovered_from, is_restored, open_node, restore_node},
         format::{BackupContents, read_backup},
         pending::PendingRestore,
