@@ -200,6 +200,8 @@ pub(crate) fn options(at: u64, of: u64) -> NodeOptions {
     options.replica.raft.heartbeat_interval = Duration::from_millis(50);
     options.replica.raft.election_timeout_min = Duration::from_millis(300);
     options.replica.raft.election_timeout_max = Duration::from_millis(600);
+    // Otherwise, a leader would step down if a busy machine delays a test that holds its disk (C18).
+    options.replica.raft.disk_write_max = DEADLINE;
     options
 }
 
