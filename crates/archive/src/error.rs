@@ -26,6 +26,21 @@ pub enum ArchiveError {
         /// The problem.
         what: String,
     },
+    /// An object is encrypted, and the archive was opened without keys.
+    #[error("the archive is encrypted, and no key was given")]
+    KeyRequired,
+    /// None of the keys decrypts an object. Damage to the object's header looks the same.
+    #[error("wrong archive key: none of the keys decrypts {name}")]
+    WrongKey {
+        /// The object's name.
+        name: String,
+    },
+    /// An object is not encrypted, and the archive was opened with keys.
+    #[error("a key was given, but {name} is not encrypted; an encrypted archive needs its own folder")]
+    Unencrypted {
+        /// The object's name.
+        name: String,
+    },
     /// A newer version wrote an object.
     #[error("unsupported archive version {found} in {name}; use the version of Coracle that wrote it")]
     Version {
@@ -79,6 +94,13 @@ pub enum ArchiveError {
     /// The state machine or its temporary storage has failed.
     #[error("cannot replay the archive: {0}")]
     Replay(#[from] RecoveryError),
+}
+
+impl ArchiveError {
+    /// Returns whether this concerns one object's content, so that other objects may be readable and a retry is futile.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Damaged { .. } | Self::KeyRequired | Self::WrongKey { .. } | Self::Unencrypted { .. })
+    }
 }
 
 fn list(timelines: &[TimelineId]) -> String {

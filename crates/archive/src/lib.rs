@@ -5,14 +5,15 @@
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use coracle::Node;
-//! use coracle_archive::{Archive, Directory};
+//! use coracle_archive::{Archive, Directory, Keys};
 //!
-//! let archive = Archive::plaintext(Directory::new("/mnt/backups/shop"));
+//! let archive = Archive::encrypted(Directory::new("/mnt/backups/shop"), Keys::read("archive.key")?);
 //! let node = Node::builder().address("/ip4/127.0.0.1/tcp/9490").archive(archive).build().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
+//! For Amazon S3 and compatible stores, replace the directory with `S3`, which the default feature `s3` provides.
 //! [`Archive::replay`] turns any second within the retention window into an ordinary backup, which
 //! [`Recovery::restore`](coracle::Recovery::restore) restores as a new cluster.
 
@@ -21,10 +22,16 @@ mod directory;
 mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzzing;
+#[doc(hidden)]
+pub mod internal;
+mod key_check;
+mod keys;
 mod name;
 mod object;
 mod points;
 mod replay;
+#[cfg(feature = "s3")]
+mod s3;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -37,9 +44,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+#[cfg(feature = "s3")]
+pub use self::s3::{S3, S3Builder};
 pub use self::{
     directory::Directory,
     error::ArchiveError,
+    keys::Keys,
     name::TimelineId,
     points::{Point, Until},
     replay::{Replay, Replayed},
@@ -47,13 +57,6 @@ pub use self::{
     timelines::Timeline,
     verify::Verified,
 };
-
-/// Support for other Coracle crates. Not covered by the compatibility promise.
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::fuzzing::{check_object, object_seeds};
-}
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -63,15 +66,22 @@ const DAY: Duration = Duration::from_secs(86_400);
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
+    keys: Option<Keys>,
     window: Duration,
     /// The wall clock, which tests replace.
     clock: fn() -> SystemTime,
 }
 
 impl Archive {
+    /// Uses `store`, and encrypts every object. Objects that are not encrypted are refused, because anyone with access
+    /// to the store could have written them.
+    pub fn encrypted(store: impl ObjectStore, keys: Keys) -> Archive {
+        Archive { keys: Some(keys), ..Archive::plaintext(store) }
+    }
+
     /// Uses `store` without encryption, so anyone who can read it can read all data and password hashes.
     pub fn plaintext(store: impl ObjectStore) -> Archive {
-        Archive { store: Arc::new(store), window: 7 * DAY, clock: SystemTime::now }
+        Archive { store: Arc::new(store), keys: None, window: 7 * DAY, clock: SystemTime::now }
     }
 
     /// Sets how far into the past a restore must be able to reach. The leader deletes older objects. Default: 7 days.

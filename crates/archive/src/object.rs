@@ -1,9 +1,10 @@
 //! The contents of objects, as described in `docs/internals/file-format.md`.
 //!
-//! Each object is an LZ4 frame. Its data includes its own name, which exposes swapped objects.
+//! Each object is an LZ4 frame, which may be encrypted. Its data includes its own name, which exposes swapped objects.
 
 use std::io::{self, ErrorKind, Read, Write};
 
+use age::DecryptError;
 use bytes::{Buf, BufMut, Bytes};
 use coracle::{
     core::{self, ClusterId, EntryBatch, Index, Term},
@@ -15,10 +16,12 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Archive, ArchiveError,
     catalog::Base,
+    keys::AGE_MAGIC,
     name::{File, Name},
 };
 
 const MAGIC: &[u8; 8] = b"CRCLARCH";
+const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
 const VERSION: u8 = 1;
 /// Maximum size of an object's data. Writers stay far below it.
 const DATA_BYTES_MAX: u64 = 128 << 20;
@@ -109,7 +112,7 @@ impl Head {
     }
 }
 
-/// Returns an object's stored form.
+/// Returns an object's stored form before encryption.
 pub(crate) fn seal(name: &Name, payload: &[u8]) -> io::Result<Vec<u8>> {
     let info = FrameInfo::new().block_size(BlockSize::Max256KB);
     let mut frame = FrameEncoder::with_frame_info(info, Vec::new());
@@ -154,7 +157,11 @@ impl Archive {
     pub(crate) fn put(&self, name: &Name, payload: &[u8]) -> Result<u64, ArchiveError> {
         let put = |stored: Vec<u8>| self.store.put(&name.to_string(), &stored).map(|()| stored.len() as u64);
         let failed = |source| ArchiveError::Store { operation: "write to the archive".to_owned(), source };
-        seal(name, payload).and_then(put).map_err(failed)
+        let encrypt = |sealed: Vec<u8>| match &self.keys {
+            Some(keys) => keys.encrypt(&sealed),
+            None => Ok(sealed),
+        };
+        seal(name, payload).and_then(encrypt).and_then(put).map_err(failed)
     }
 
     pub(crate) fn delete(&self, name: &Name) -> Result<(), ArchiveError> {
@@ -164,9 +171,21 @@ impl Archive {
 
     pub(crate) fn get(&self, name: &Name) -> Result<Bytes, ArchiveError> {
         match self.store.get(&name.to_string()) {
-            Ok(stored) => unseal(name, &stored),
+            Ok(stored) => unseal(name, &self.decrypt(name, stored)?),
             Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(name, "it is missing")),
             Err(source) => Err(ArchiveError::Store { operation: format!("read {name}"), source }),
+        }
+    }
+
+    fn decrypt(&self, name: &Name, stored: Vec<u8>) -> Result<Vec<u8>, ArchiveError> {
+        match &self.keys {
+            None if stored.starts_with(AGE_MAGIC) => Err(ArchiveError::KeyRequired),
+            None => Ok(stored),
+            Some(_) if stored.starts_with(LZ4_MAGIC) => Err(ArchiveError::Unencrypted { name: name.to_string() }),
+            Some(keys) => keys.decrypt(&stored).map_err(|error| match error {
+                DecryptError::NoMatchingKeys => ArchiveError::WrongKey { name: name.to_string() },
+                _ => damaged(name, CORRUPT),
+            }),
         }
     }
 

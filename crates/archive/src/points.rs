@@ -8,7 +8,7 @@ use std::{
 
 use coracle::core::{EntryBatch, EntryKind, Index};
 
-use crate::{Archive, ArchiveError, catalog::History, object::Note};
+use crate::{Archive, ArchiveError, catalog::History, internal::probes, object::Note};
 
 /// The end of the year 9999, beyond which times have no RFC 3339 form.
 const TIME_MAX: u64 = 253_402_300_799_999;
@@ -95,6 +95,7 @@ impl Archive {
             past = self.read_segment(&span.name)?.notes.into_iter().find(|note| note.time > time);
         }
         let before = past.map_or(history.end(), |note| note.index.prev());
+        let before = if probes::RESTORE_OVERSHOOTS.is_on() { before.next() } else { before };
         let Some(note) = self.note_at_or_before(history, before)? else { return Ok(None) };
         let Some(range) = history.range_with(note.index) else { return Ok(None) };
         if note.time < time && !range.contains(&past.map_or(history.end(), |note| note.index)) {
@@ -144,7 +145,7 @@ impl Archive {
             first = match self.read_segment(&span.name) {
                 Ok(segment) => segment.notes.iter().find(|note| range.contains(&note.index)).map(|note| note.time),
                 // The rest of the listing is still useful.
-                Err(ArchiveError::Damaged { .. }) => Some(span.time),
+                Err(error) if error.is_unreadable() => Some(span.time),
                 Err(error) => return Err(error),
             };
             if first.is_some() {

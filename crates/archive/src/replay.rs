@@ -9,7 +9,7 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use coracle::{
-    RecoveryError, StateEngine, StorageUrl,
+    RecoveryError, StateEngine, StorageUrl, StoreOptions,
     core::{ClusterId, GroupId, Index, Term},
     internal::{SnapshotOrigin, StagedState},
     level::machine::{LevelMachine, LevelOptions},
@@ -25,15 +25,18 @@ use crate::{
     timelines::id_of,
 };
 
+/// The temporary store is open beside the one that is being restored, so it gets the smallest default budget.
+const SCRATCH_MEMORY_BYTES: u64 = 32 << 20;
+
 impl Archive {
     /// Prepares to rebuild the state at `target`. The result is an ordinary backup:
     ///
     /// ```no_run
     /// use coracle::{Recovery, StoreOptions};
-    /// use coracle_archive::{Archive, Directory, Until};
+    /// use coracle_archive::{Archive, Directory, Keys, Until};
     ///
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let archive = Archive::plaintext(Directory::new("/mnt/backups/shop"));
+    /// let archive = Archive::encrypted(Directory::new("/mnt/backups/shop"), Keys::read("archive.key")?);
     /// let backup = archive.replay(Until::Latest).key_values()?;
     /// Recovery::open(&"file:./data".parse()?, &StoreOptions::default())?.restore(1, backup)?;
     /// # Ok(())
@@ -90,7 +93,7 @@ impl Replay {
 
     fn run(self, machine: Box<dyn StateMachine>, mut scratch: Vec<Scratch>) -> Result<Replayed, ArchiveError> {
         let archive = &self.archive;
-        let all = archive.histories(&archive.list("")?)?;
+        let all = archive.open()?;
         if let Some(id) = self.timelines.iter().find(|id| all.iter().all(|history| id_of(history, &all) != **id)) {
             return Err(ArchiveError::NotFound { requested: Some(*id) });
         }
@@ -174,7 +177,7 @@ impl Archive {
             // A state machine may not survive a failed installation, so the snapshot is read twice.
             match self.check_base(base) {
                 Ok(head) => return self.replay_from(history, base, head, machine, index),
-                Err(error @ ArchiveError::Damaged { .. }) => {
+                Err(error) if error.is_unreadable() => {
                     tracing::warn!(%error, "trying an earlier snapshot");
                     damage.get_or_insert(error);
                 }
@@ -250,7 +253,8 @@ impl Scratch {
         let failed = |error| StorageError::io(format!("create a directory in {}", parent.display()), error);
         let directory = TempDir::with_prefix_in("coracle-replay-", parent).map_err(failed)?;
         let url = StorageUrl::File { path: directory.path().join("data"), state: StateEngine::default() };
-        let scratch = Scratch { store: coracle::open_store(&url)?, _directory: directory };
+        let options = StoreOptions::default().memory_budget(SCRATCH_MEMORY_BYTES);
+        let scratch = Scratch { store: coracle::open_store_with(&url, &options)?, _directory: directory };
         let machine = LevelMachine::open(scratch.store.kv(GroupId(1))?, LevelOptions::default())?;
         Ok((scratch, Box::new(machine)))
     }

@@ -35,9 +35,9 @@ impl Archive {
     /// Lists what can be restored. This reads only a few objects; [`Archive::verify`] reads them all.
     ///
     /// # Errors
-    /// Fails if the store cannot be read.
+    /// Fails if the store cannot be read, or if the keys are wrong.
     pub fn timelines(&self) -> Result<Vec<Timeline>, ArchiveError> {
-        let histories = self.histories(&self.list("")?)?;
+        let histories = self.open()?;
         histories.iter().map(|history| self.describe(history, &histories)).collect()
     }
 
@@ -51,6 +51,13 @@ impl Archive {
             ranges: history.ranges().map(|range| self.points(history, range)).collect::<Result<_, _>>()?,
             bytes: sizes.fold(0, u64::saturating_add),
         })
+    }
+
+    /// Returns all histories, unless the keys fit none of them.
+    pub(crate) fn open(&self) -> Result<Vec<History>, ArchiveError> {
+        let objects = self.list("")?;
+        self.check_keys_for_reading(&objects)?;
+        self.histories(&objects)
     }
 
     /// Returns the objects below `folder`, sorted by name.
@@ -104,7 +111,7 @@ impl Archive {
             Ok(shorter.end() >= longer.start())
         };
         // Damage leaves the choice to the operator.
-        compare().or_else(|error| if matches!(error, ArchiveError::Damaged { .. }) { Ok(false) } else { Err(error) })
+        compare().or_else(|error: ArchiveError| if error.is_unreadable() { Ok(false) } else { Err(error) })
     }
 }
 

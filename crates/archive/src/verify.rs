@@ -23,7 +23,7 @@ impl Archive {
     /// # Errors
     /// Returns the first damage that it finds. Also fails if the archive is empty.
     pub fn verify(&self, scratch: &Path) -> Result<Vec<Verified>, ArchiveError> {
-        let all = self.histories(&self.list("")?)?;
+        let all = self.open()?;
         if all.is_empty() {
             return Err(ArchiveError::NotFound { requested: None });
         }

@@ -5,19 +5,28 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn c40_damaged_object_gives_an_error_and_never_a_wrong_state() {
     let bucket = Bucket::default();
-    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
+    check_damage(&bucket, bucket.archive()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_damaged_encrypted_object_gives_an_error_and_never_a_wrong_state() {
+    let bucket = Bucket::default();
+    check_damage(&bucket, bucket.encrypted(&new_key())).await;
+}
+
+async fn check_damage(bucket: &Bucket, archive: Archive) {
+    let node = single(&memory_store()).archive(archive.clone()).build().await.unwrap();
     sleep(5 * SECOND).await;
     count(&node, 30).await;
     sleep(MINUTE).await;
     node.shutdown().await;
-    let archive = bucket.archive();
     let intact = bucket.0.lock().objects.clone();
     let segments = bucket.names(".log");
 
     for name in [&segments[1], &bucket.names(".part")[0], &bucket.names(".base")[0]] {
         let content = &intact[name].0;
         let mut changed = content.clone();
-        changed[content.len() / 2] ^= 1;
+        changed[content.len() - 10] ^= 1;
         for damaged in
             [None, Some(content[..content.len() / 2].to_vec()), Some(changed), Some(intact[&segments[2]].0.clone())]
         {

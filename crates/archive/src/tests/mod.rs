@@ -2,8 +2,10 @@
 
 mod clones;
 mod damage;
+mod keys;
 mod restores;
 mod retention;
+mod typed;
 
 use std::{
     collections::BTreeMap,
@@ -12,6 +14,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use age::{pq, secrecy::ExposeSecret};
 use coracle::{
     Builder, MemoryNetwork, Node, ProblemKind, Recovery, internal::read_backup, open_store, storage::Store,
     testing::TestCluster,
@@ -47,6 +50,10 @@ struct Contents {
 impl Bucket {
     fn archive(&self) -> Archive {
         Archive { clock: now, ..Archive::plaintext(self.clone()) }
+    }
+
+    fn encrypted(&self, keys: &str) -> Archive {
+        Archive { keys: Some(keys.parse().unwrap()), ..self.archive() }
     }
 
     fn set_down(&self, is_down: bool) {
@@ -97,6 +104,10 @@ impl ObjectStore for Bucket {
 
 async fn start(nodes: usize, archive: Archive) -> TestCluster {
     TestCluster::start_with(nodes, move |_, builder| builder.archive(archive.clone())).await
+}
+
+fn new_key() -> String {
+    pq::Identity::generate().to_string().expose_secret().to_owned()
 }
 
 fn memory_store() -> Arc<dyn Store> {

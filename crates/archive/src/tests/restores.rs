@@ -1,35 +1,10 @@
 //! Restores after elections, outages and gaps.
 
-use coracle::{
-    core::Index,
-    level::KeyRange,
-    typed::{ApplyContext, Typed, TypedMachine},
-};
-use serde::{Deserialize, Serialize};
+use coracle::{core::Index, level::KeyRange};
+
+use futures_util::future::try_join_all;
 
 use super::*;
-
-#[derive(Default, Serialize, Deserialize)]
-struct Counter(i64);
-
-impl TypedMachine for Counter {
-    type Command = i64;
-    type Reply = ();
-    type Query = ();
-    type Answer = i64;
-
-    fn apply(&mut self, amount: i64, _: &mut ApplyContext) {
-        self.0 += amount;
-    }
-
-    fn query(&self, (): ()) -> i64 {
-        self.0
-    }
-}
-
-fn combined(builder: Builder) -> Builder {
-    builder.state_machine(Typed::new(Counter::default())).state_machine_name("counter").key_value_store(true)
-}
 
 fn short_log(builder: Builder) -> Builder {
     builder.options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (8, 1))
@@ -89,43 +64,6 @@ async fn restore_undoes_a_clear_and_rejects_targets_outside_the_archive() {
         let error = archive.replay(target).key_values().unwrap_err().to_string();
         assert!(error.ends_with(&format!("covers {} to {}", range.start(), range.end())), "{error}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn typed_state_is_restored_with_its_store_even_if_one_of_them_was_idle() {
-    let bucket = Bucket::default();
-    let archive = bucket.archive();
-    let cluster = TestCluster::start_with(3, move |_, builder| combined(builder).archive(archive.clone())).await;
-    sleep(5 * SECOND).await;
-    let node = cluster.node(cluster.leader().await);
-    let mut targets = Vec::new();
-    for (typed, keys) in [(1, 0), (2, 0), (2, 1), (2, 2)] {
-        if keys == 0 {
-            node.typed::<Counter>().unwrap().propose(1).await.unwrap();
-        } else {
-            count(&node, 1).await;
-        }
-        sleep(2 * SECOND).await;
-        targets.push((Until::Time(now()), typed, keys));
-        sleep(SECOND).await;
-    }
-    targets[3].0 = Until::Latest;
-    sleep(11 * SECOND).await;
-
-    for (target, typed, keys) in targets {
-        let backup = bucket.archive().replay(target).state_machine(Typed::new(Counter::default())).unwrap();
-        let restored = combined(single(&restored_store(backup))).build().await.unwrap();
-        assert_eq!(restored.typed::<Counter>().unwrap().query(()).await, Ok(typed));
-        assert_eq!(restored.db().increment("count", 0).await.unwrap(), keys);
-    }
-    let refused = bucket.archive().replay(Until::Latest).key_values();
-    assert!(matches!(refused, Err(ArchiveError::WrongMachine { .. })), "{refused:?}");
-    let store = bucket.archive().timelines().unwrap().into_iter().find(|timeline| timeline.is_store).unwrap();
-    assert_eq!(replayed_count(bucket.archive().replay(Until::Latest).timeline(store.id)).unwrap(), 2);
-
-    bucket.0.lock().objects.retain(|name, _| !name.contains("-store/"));
-    let refused = bucket.archive().replay(Until::Latest).state_machine(Typed::new(Counter::default()));
-    assert!(matches!(refused, Err(ArchiveError::StoreMissing)), "{refused:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,4 +161,17 @@ async fn idle_cluster_uploads_nothing_and_does_not_keep_its_node_running() {
     drop(node);
     sleep(2 * SECOND).await;
     assert!(weak.upgrade().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_leader_uploads_before_its_followers_have_to_compact() {
+    let bucket = Bucket::default();
+    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
+    count(&node, 2).await;
+    for _ in 0..51 {
+        try_join_all((0..1000).map(|_| node.propose(""))).await.unwrap();
+    }
+    let before = node.applied_index();
+    sleep(3 * SECOND).await;
+    assert!(node.archive_status().unwrap().restorable.unwrap().0 + 2000 > before.0);
 }

@@ -1,7 +1,7 @@
 //! Uploads snapshots, from which restores start.
 
 use bytes::Bytes;
-use coracle::{BackupError, internal::StoredSnapshot};
+use coracle::{BackupError, internal::StoredSnapshot, storage::internal::simulator::limit};
 use tokio::time::sleep;
 
 use super::{
@@ -39,7 +39,7 @@ impl Leader<'_> {
         let Some(position) = progress.position() else { return false };
         let now = to_millis((self.writer.archive.clock)());
         let is_outdated = |base: LastBase| {
-            let is_old = u128::from(now.abs_diff(base.time)) >= DAY.as_millis();
+            let is_old = u128::from(now.abs_diff(base.time)) >= limit(DAY, 2 * TICK).as_millis();
             position.end > base.index && (is_old || base.log_bytes > base.bytes.max(LOG_BYTES_MIN))
         };
         // A snapshot counts only in a run that has entries, and is wasted work during an outage.
@@ -78,7 +78,7 @@ impl Leader<'_> {
         let uploading = async {
             loop {
                 let part;
-                let read = move |_: &_| snapshot.read(PART_BYTES).map(|part| (part, snapshot));
+                let read = move |_: &_| snapshot.read(limit(PART_BYTES, 64 << 10)).map(|part| (part, snapshot));
                 (part, snapshot) = self.writer.blocking(read).await?;
                 if part.is_empty() {
                     break;

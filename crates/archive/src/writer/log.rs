@@ -6,6 +6,7 @@ use coracle::{
     SubscriptionError,
     core::{EntryBatch, Index, encoded_len},
     internal::read_entries,
+    storage::internal::simulator::limit,
 };
 use tokio::time::{Instant, sleep};
 
@@ -14,6 +15,7 @@ use super::{
     progress::{Position, Task},
 };
 use crate::{
+    internal::probes,
     name::{Name, Run},
     object::Segment,
 };
@@ -21,12 +23,28 @@ use crate::{
 /// Time between uploads, unless a segment is full earlier.
 const INTERVAL: Duration = Duration::from_secs(10);
 const SEGMENT_BYTES: usize = 16 << 20;
+/// The next leader can only continue the archive if its log reaches back to the last segment. By default, a follower
+/// keeps at most 160,000 entries, which a busy cluster writes well within [`INTERVAL`].
+const SEGMENT_ENTRIES: usize = 50_000;
 
 /// Entries that have been read, but not uploaded.
 #[derive(Default)]
 struct Pending {
     entries: Vec<EntryBatch>,
     bytes: usize,
+    count: usize,
+}
+
+impl Pending {
+    fn add(&mut self, entries: Vec<EntryBatch>) {
+        self.bytes += encoded_len(&entries);
+        self.count += entries.iter().map(EntryBatch::len).sum::<usize>();
+        self.entries.extend(entries);
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= SEGMENT_BYTES || self.count >= SEGMENT_ENTRIES
+    }
 }
 
 impl Leader<'_> {
@@ -37,19 +55,18 @@ impl Leader<'_> {
         let mut due = Instant::now();
         loop {
             let noted = self.writer.notes.lock().last_index();
-            while next <= noted && pending.bytes < SEGMENT_BYTES {
+            while next <= noted && !pending.is_full() {
                 let Some(entries) = self.retry(Task::Log, || self.read(next, noted)).await else {
                     self.upload_segment(run, pending.entries).await;
                     return self.retry(Task::Log, || async { self.skip_gap(next) }).await;
                 };
                 next = entries.last().map_or(next, |batch| batch.last().next());
-                pending.bytes += encoded_len(&entries);
-                pending.entries.extend(entries);
+                pending.add(entries);
             }
             // A snapshot is useless until the segments reach it.
             let is_awaited = self.progress.lock().position().is_some_and(|it| it.first_base > Some(it.end));
-            if pending.bytes >= SEGMENT_BYTES || (pending.bytes > 0 && (is_awaited || due <= Instant::now())) {
-                due = Instant::now() + INTERVAL;
+            if pending.is_full() || (pending.bytes > 0 && (is_awaited || due <= Instant::now())) {
+                due = Instant::now() + limit(INTERVAL, TICK);
                 self.upload_segment(run, std::mem::take(&mut pending).entries).await;
             } else {
                 sleep(TICK).await;
@@ -74,7 +91,10 @@ impl Leader<'_> {
         let segment = Arc::new(segment);
         let put = || {
             let segment = segment.clone();
-            self.writer.blocking(move |archive| archive.put(&name, &segment.encode()))
+            self.writer.blocking(move |archive| match archive.put(&name, &segment.encode()) {
+                Err(_) if probes::FAILED_SEGMENT_SKIPPED.is_on() => Ok(0),
+                put => put,
+            })
         };
         let bytes = self.retry(Task::Log, put).await;
         self.progress.lock().update(|position| {
@@ -90,6 +110,7 @@ impl Leader<'_> {
         let position = self.progress.lock().position().ok_or(Failure::Stopped)?;
         let fork = if position.has_segment { position.end } else { position.run.fork };
         let run = Run { id: new_id()?, parent: position.tip(), fork, first: applied.max(missing), ..position.run };
+        probes::ARCHIVE_GAP.reach();
         tracing::warn!(from = %missing, to = %applied, "the archive has a gap, because the log was compacted first");
         Ok(Position::without_base(run))
     }

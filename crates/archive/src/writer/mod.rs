@@ -7,14 +7,14 @@ mod progress;
 mod resume;
 mod retention;
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use coracle::{
     BackupError, RequestError, SubscriptionError,
     core::{Role, Status, Term},
     internal::{ArchivedGroup, Archiver, GroupNode},
 };
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -22,12 +22,14 @@ use self::{
     notes::Notes,
     progress::{Progress, Task},
 };
-use crate::{Archive, ArchiveError, points::to_millis};
+use crate::{Archive, ArchiveError, catalog::Listed, internal::probes, name::Group, points::to_millis};
 
 /// Interval between time notes, and between checks for work.
 const TICK: Duration = Duration::from_secs(1);
 /// Time for which a follower keeps its log, because it may have to continue for the leader.
 const HANDOVER: Duration = Duration::from_secs(60);
+/// Time after its start at which a follower tries its keys. A new cluster's leader has uploaded something by then.
+const ACCESS_CHECK_DELAY: Duration = Duration::from_secs(30);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// A snapshot that fails may cost as much as one that succeeds.
 const SNAPSHOT_RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
@@ -56,7 +58,13 @@ enum Failure {
 impl Archiver for Archive {
     fn run(&self, group: ArchivedGroup) -> BoxFuture<'static, ()> {
         let writer = Writer { archive: self.clone(), group, notes: Mutex::default() };
-        Box::pin(async move { writer.run().await })
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = writer.run() => {}
+                () = writer.check_access().then(|()| pending()) => {}
+            }
+        })
     }
 }
 
@@ -83,6 +91,9 @@ impl Writer {
             if let Some(index) = self.notes.lock().index_at(HANDOVER) {
                 self.group.hold.keep_after(index.prev());
             }
+            if probes::FOLLOWER_HOLDS_NO_LOG.is_on() {
+                self.group.hold.keep_after(status.last_index);
+            }
             self.notes.lock().forget(status.base_index);
             sleep(TICK).await;
         }
@@ -96,6 +107,33 @@ impl Writer {
         let status = node.raft_status();
         self.notes.lock().add(index, to_millis((self.archive.clock)()), &status);
         Some(status)
+    }
+
+    fn folder(&self) -> Result<Group, Failure> {
+        let main = self.group.main.upgrade().ok_or(Failure::Stopped)?;
+        let number = self.node()?.status().group.0;
+        let is_store = number != main.status().group.0;
+        Ok(Group { cluster: main.raft_status().membership.cluster, number, is_store })
+    }
+
+    /// Lists the group's objects, and fails if this node could not continue them with its keys.
+    async fn list_with_fitting_keys(&self, group: Group) -> Result<Vec<Listed>, Failure> {
+        let list = move |archive: &Archive| {
+            let objects = archive.list(&group.to_string())?;
+            archive.check_keys_for_writing(&objects).map(|()| objects)
+        };
+        self.blocking(list).await
+    }
+
+    /// Warns once if a follower could not take over, which would otherwise show only after an election.
+    async fn check_access(&self) {
+        sleep(ACCESS_CHECK_DELAY).await;
+        if self.node().is_ok_and(|node| node.raft_status().role != Role::Leader)
+            && let Ok(group) = self.folder()
+            && let Err(error) = self.list_with_fitting_keys(group).await
+        {
+            tracing::warn!(%error, "this node cannot read the archive, so archiving would stop if it became the leader");
+        }
     }
 
     /// Returns the node, which must not be kept for long: its last handle's drop shuts it down.

@@ -7,9 +7,9 @@ use super::{
     progress::{LastBase, Position},
 };
 use crate::{
-    ArchiveError, TimelineId,
+    TimelineId,
     catalog::History,
-    name::{Group, Run},
+    name::Run,
     timelines::{are_equal, is_alone},
 };
 
@@ -21,8 +21,9 @@ const COMPARED_SEGMENTS: usize = 32;
 impl Leader<'_> {
     /// Returns a run that continues the archive, or else starts a new timeline.
     pub(super) async fn resume(&self) -> Result<Position, Failure> {
-        let group = self.folder()?;
-        let all = self.writer.blocking(move |archive| archive.histories(&archive.list(&group.to_string())?)).await?;
+        let group = self.writer.folder()?;
+        let objects = self.writer.list_with_fitting_keys(group).await?;
+        let all = self.writer.blocking(move |archive| archive.histories(&objects)).await?;
         // From here on, the log has every entry that this cluster had archived at the time of the listing.
         let applied = self.writer.node()?.catch_up().await.map_err(Failure::Quorum)?;
         let id = new_id()?;
@@ -46,13 +47,6 @@ impl Leader<'_> {
         Ok(Position::without_base(Run { group, timeline, id, parent: 0, fork: Index::ZERO, first: applied }))
     }
 
-    fn folder(&self) -> Result<Group, Failure> {
-        let main = self.writer.group.main.upgrade().ok_or(Failure::Stopped)?;
-        let number = self.writer.node()?.status().group.0;
-        let is_store = number != main.status().group.0;
-        Ok(Group { cluster: main.raft_status().membership.cluster, number, is_store })
-    }
-
     /// Returns whether the log holds the history's last entries.
     async fn is_continued(&self, history: &History) -> Result<bool, Failure> {
         let kept = self.writer.node()?.raft_status().base_index.next();
@@ -60,7 +54,7 @@ impl Leader<'_> {
         for span in history.segments_in(from..=history.end()).rev().take(COMPARED_SEGMENTS) {
             let name = span.name;
             let archived = match self.writer.blocking(move |archive| archive.read_segment(&name)).await {
-                Err(Failure::Archive(ArchiveError::Damaged { .. })) => return Ok(false),
+                Err(Failure::Archive(error)) if error.is_unreadable() => return Ok(false),
                 read => read?.entries,
             };
             let range = from.max(span.first)..=span.last;

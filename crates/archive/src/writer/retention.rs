@@ -2,15 +2,17 @@
 
 use std::time::{Duration, SystemTime};
 
+use coracle::storage::internal::simulator::limit;
 use tokio::time::sleep;
 
 use super::{
-    Failure, Leader,
+    Failure, Leader, TICK,
     progress::{Position, Task},
 };
 use crate::{
     Archive, ArchiveError,
     catalog::{Base, History, Listed},
+    internal::probes,
     name::{File, Run},
     points::from_millis,
     timelines::is_alone,
@@ -31,7 +33,7 @@ enum Finding {
 impl Leader<'_> {
     /// Returns if someone else has continued, forked or deleted the leader's history.
     pub(super) async fn keep_pruning(&self, run: Run) {
-        sleep(FIRST_DELAY).await;
+        sleep(limit(FIRST_DELAY, TICK)).await;
         loop {
             let check = || async {
                 let position = self.progress.lock().position().ok_or(Failure::Stopped)?;
@@ -41,7 +43,7 @@ impl Leader<'_> {
                 Finding::Changed => return,
                 finding => self.progress.lock().has_rival = matches!(finding, Finding::Rival),
             }
-            sleep(INTERVAL).await;
+            sleep(limit(INTERVAL, TICK)).await;
         }
     }
 }
@@ -91,8 +93,9 @@ impl Archive {
                 break;
             }
             match self.check_base(base) {
-                Ok(_) => {}
-                Err(error @ ArchiveError::Damaged { .. }) => {
+                Ok(_) => probes::ARCHIVE_PRUNED.reach(),
+                Err(error) if error.is_unreadable() && probes::UNREAD_SNAPSHOT_TRUSTED.is_on() => {}
+                Err(error) if error.is_unreadable() => {
                     tracing::warn!(%error, "keeping an earlier snapshot");
                     continue;
                 }

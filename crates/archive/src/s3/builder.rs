@@ -1,0 +1,199 @@
+//! The options for an S3 store, and their checks.
+
+use std::{
+    env, fmt,
+    io::{self, ErrorKind},
+    sync::Arc,
+};
+
+use object_store::{
+    ClientConfigKey, RetryConfig, StaticCredentialProvider,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential},
+    path::Path,
+};
+use url::Url;
+
+use super::{RequestThread, S3, TIMEOUT};
+
+/// Options for an [`S3`] store.
+///
+/// The defaults come from the usual environment variables: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
+/// `AWS_SESSION_TOKEN`, `AWS_REGION` and `AWS_ENDPOINT_URL`. The other `AWS_*` variables of the `object_store` crate
+/// apply too, but profiles in `~/.aws` do not. For a private CA, set `SSL_CERT_FILE`.
+#[derive(Clone)]
+#[must_use = "a builder does nothing until it is built"]
+pub struct S3Builder {
+    url: String,
+    options: AmazonS3Builder,
+    /// The access key's ID and secret, which replace all credentials in the environment.
+    credentials: Option<[String; 2]>,
+    discovers_credentials: bool,
+}
+
+impl S3Builder {
+    pub(super) fn new(url: String) -> S3Builder {
+        let variables =
+            env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        S3Builder::with_variables(url, variables)
+    }
+
+    /// Unlike `AmazonS3Builder::from_env`, this ignores empty variables, and the line break that a secret from a file
+    /// often ends in.
+    fn with_variables(url: String, variables: impl Iterator<Item = (String, String)>) -> S3Builder {
+        let mut options = AmazonS3Builder::new();
+        for (name, value) in variables.filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty()) {
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                options = options.with_config(key, value.trim());
+            }
+        }
+        S3Builder { url, options, credentials: None, discovers_credentials: false }
+    }
+
+    /// Sets the URL of a server other than Amazon's. With `http://`, requests are signed but not encrypted.
+    pub fn endpoint(self, url: impl Into<String>) -> S3Builder {
+        S3Builder { options: self.options.with_config(Key::S3Endpoint, url), ..self }
+    }
+
+    /// Sets the bucket's region. Default: `AWS_REGION`, or else `us-east-1`.
+    pub fn region(self, region: impl Into<String>) -> S3Builder {
+        S3Builder { options: self.options.with_region(region), ..self }
+    }
+
+    /// Sets the access key.
+    pub fn credentials(self, key_id: impl Into<String>, secret_key: impl Into<String>) -> S3Builder {
+        S3Builder { credentials: Some([key_id.into(), secret_key.into()]), ..self }
+    }
+
+    /// Without an access key, gets the credentials of the instance's, container's or pod's role from the cloud's
+    /// metadata service. Default: `false`.
+    pub fn discover_credentials(self, is_enabled: bool) -> S3Builder {
+        S3Builder { discovers_credentials: is_enabled, ..self }
+    }
+
+    /// Creates the store, without contacting it.
+    ///
+    /// # Errors
+    /// Fails if an option is invalid, or if there are no credentials.
+    pub fn build(self) -> io::Result<S3> {
+        let (bucket, root) = parse_url(&self.url)?;
+        let mut options = self.options.clone().with_bucket_name(bucket);
+        if let Some(credential) = self.static_credential()? {
+            options = options.with_credentials(Arc::new(StaticCredentialProvider::new(credential)));
+        }
+        if let Some(endpoint) = self.get(Key::S3Endpoint).or_else(|| self.get(Key::Endpoint)) {
+            let endpoint = parse_endpoint(&endpoint)?;
+            options = options.with_allow_http(endpoint.scheme() == "http").with_config(Key::S3Endpoint, endpoint);
+        }
+        let region = self.get(Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
+        if !is_plain_name(&region) {
+            return Err(invalid(format!("invalid S3 region {region:?}")));
+        }
+        let options = options
+            .with_region(region)
+            // Each request has a shorter timeout that depends on its size.
+            .with_config(Key::Client(ClientConfigKey::Timeout), "1h")
+            .with_retry(RetryConfig { max_retries: 3, retry_timeout: TIMEOUT / 2, ..RetryConfig::default() });
+        let bucket = options.build().map_err(|error| invalid(format!("invalid S3 options: {error}")))?;
+        Ok(S3 { url: self.url, bucket, root, requests: Arc::new(RequestThread::start()?) })
+    }
+
+    fn get(&self, key: Key) -> Option<String> {
+        self.options.get_config_value(&key)
+    }
+
+    /// Returns the access key, or `None` if credentials are to be discovered.
+    fn static_credential(&self) -> io::Result<Option<AwsCredential>> {
+        let credential = match (self.credentials.clone(), self.get(Key::AccessKeyId), self.get(Key::SecretAccessKey)) {
+            (Some([key_id, secret_key]), ..) => AwsCredential { key_id, secret_key, token: None },
+            (None, Some(key_id), Some(secret_key)) => AwsCredential { key_id, secret_key, token: self.get(Key::Token) },
+            (None, None, None) if self.discovers_credentials => return Ok(None),
+            _ => {
+                let fix = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or enable credential discovery";
+                return Err(invalid(format!("no S3 credentials; {fix}")));
+            }
+        };
+        // The client panics if it cannot put these into a header.
+        let is_graphic = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+        if !is_graphic(&credential.key_id) || !credential.token.as_deref().is_none_or(is_graphic) {
+            return Err(invalid("the S3 access key ID or session token contains an invalid character"));
+        }
+        Ok(Some(credential))
+    }
+}
+
+impl fmt::Debug for S3Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("S3Builder").finish_non_exhaustive()
+    }
+}
+
+/// Returns the bucket and the folder. Errors do not quote the URL, which may contain credentials.
+fn parse_url(url: &str) -> io::Result<(&str, Path)> {
+    let malformed = || invalid("invalid S3 URL; expected s3://BUCKET/FOLDER, without credentials or options");
+    let place = url.strip_prefix("s3://").filter(|place| !place.contains(['@', '?'])).ok_or_else(malformed)?;
+    let (bucket, folder) = place.split_once('/').unwrap_or((place, ""));
+    let root = Path::parse(folder).map_err(|_| malformed())?;
+    if is_plain_name(bucket) { Ok((bucket, root)) } else { Err(malformed()) }
+}
+
+fn parse_endpoint(text: &str) -> io::Result<Url> {
+    let is_valid = |url: &Url| {
+        let has_extras = url.authority().contains('@') || url.query().is_some() || url.fragment().is_some();
+        // The client panics on some names that a URL may have, such as an unexpanded `${HOST}`.
+        matches!(url.scheme(), "http" | "https") && url.domain().is_none_or(is_plain_name) && !has_extras
+    };
+    let malformed = || invalid("invalid S3 endpoint; expected https://HOST:PORT or http://HOST:PORT");
+    Url::parse(text).ok().filter(is_valid).ok_or_else(malformed)
+}
+
+fn is_plain_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(|it| it.is_ascii_alphanumeric() || matches!(it, '-' | '.' | '_'))
+}
+
+fn invalid(why: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, why.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_variables(url: &str, variables: &[(&str, &str)]) -> S3Builder {
+        let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+        S3Builder::with_variables(url.to_owned(), variables)
+    }
+
+    #[test]
+    fn variables_are_trimmed_and_explicit_credentials_replace_all_of_them() {
+        let variables =
+            [("AWS_ACCESS_KEY_ID", "id\n"), ("AWS_SECRET_ACCESS_KEY", "hush\n"), ("AWS_SESSION_TOKEN", "t")];
+        let builder = with_variables("s3://backups", &[&variables[..], &[("AWS_ENDPOINT_URL", "")]].concat());
+        let found = builder.static_credential().unwrap().unwrap();
+        assert_eq!((&*found.key_id, &*found.secret_key, found.token.as_deref()), ("id", "hush", Some("t")));
+        assert_eq!(builder.get(Key::Endpoint), None);
+        let found = builder.credentials("own", "secret").static_credential().unwrap().unwrap();
+        assert_eq!((&*found.key_id, found.token), ("own", None));
+    }
+
+    #[test]
+    fn invalid_options_are_rejected_without_quoting_secrets() {
+        let with_key = |url| with_variables(url, &[]).credentials("id", "hush");
+        let cases = [
+            (with_variables("s3://backups", &[]), "no S3 credentials"),
+            (with_key("s3://id:hush/hush@backups"), "invalid S3 URL"),
+            (with_key("s3://backups/shop?secret=hush"), "invalid S3 URL"),
+            (with_key("s3:///shop"), "invalid S3 URL"),
+            (with_key("s3://backups/../shop"), "invalid S3 URL"),
+            (with_key("s3://backups").endpoint("localhost:8333"), "invalid S3 endpoint"),
+            (with_key("s3://backups").endpoint("http://id:hush@localhost"), "invalid S3 endpoint"),
+            (with_key("s3://backups").endpoint("http://${HOST}:9000"), "invalid S3 endpoint"),
+            (with_key("s3://backups").region("eu west"), "invalid S3 region"),
+            (with_key("s3://backups").credentials("hush\nid", "hush"), "invalid character"),
+        ];
+        for (builder, reason) in cases {
+            let error = builder.build().unwrap_err().to_string();
+            assert!(error.contains(reason) && !error.contains("hush"), "{error}");
+        }
+    }
+}
