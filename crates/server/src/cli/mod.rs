@@ -203,10 +203,13 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Restore a backup or an archive into a new or running cluster
     Restore(RestoreArgs),
-    /// Inspect a continuous backup
+    /// Inspect a continuous backup, or create its key
     ///
-    /// With `coracle serve --archive DIRECTORY`, the leader copies its log to that directory every 10 s, and a snapshot
-    /// daily. `coracle restore DIRECTORY --until TIME` then restores the data as of any second.
+    /// With `coracle serve --archive ARCHIVE --archive-key FILE`, the leader copies its log there every 10 s, and a
+    /// snapshot daily. `coracle restore ARCHIVE --until TIME` then restores the data as of any second.
+    ///
+    /// ARCHIVE is a directory or s3://BUCKET/FOLDER. S3 is configured with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    /// AWS_REGION and, for a server other than Amazon's, AWS_ENDPOINT_URL.
     #[command(subcommand)]
     Archive(ArchiveCommand),
     /// Copy data from Redis or etcd, or import a file as `load` does

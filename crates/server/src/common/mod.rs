@@ -1,5 +1,6 @@
 //! Building blocks that all commands share: connecting, input and output, value parsers and exit codes.
 
+pub(crate) mod archive;
 pub(crate) mod connect;
 pub(crate) mod exit;
 pub(crate) mod input;

@@ -3,7 +3,6 @@
 use std::{
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
-    path::PathBuf,
     time::Duration,
 };
 
@@ -115,14 +114,6 @@ pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
         // A negative duration also comes out as zero.
         Duration::ZERO if text.starts_with('0') => Ok(Duration::ZERO),
         _ => duration(text),
-    }
-}
-
-/// Parses an archive's location. A URL would otherwise name a local directory.
-pub(crate) fn archive(text: &str) -> Result<PathBuf, String> {
-    match text.split_once("://") {
-        Some((scheme, _)) => Err(format!("unsupported scheme {scheme:?}; an archive is a directory")),
-        None => Ok(text.into()),
     }
 }
 

@@ -9,13 +9,16 @@ use std::{
 
 use coracle::{StorageUrl, storage::files};
 
-/// Masks the password of each URL in `args` in a message. Any argument may be a storage URL in the wrong place, and
-/// many errors quote their argument. Everything else stays, so that suggested commands work as printed.
+/// Masks each URL's password and each archive key from `args` in a message. Any argument may be one in the wrong place,
+/// and many errors quote their argument. Everything else stays, so that suggested commands work as printed.
 pub(crate) fn hide_logins(message: &str, args: impl IntoIterator<Item = OsString>) -> String {
     let mut message = message.to_owned();
     for arg in args {
         let arg = arg.to_string_lossy();
         let value = arg.strip_prefix("--").and_then(|flag| flag.split_once('=')).map_or(&*arg, |(_, value)| value);
+        if value.contains("AGE-SECRET-KEY-") {
+            message = replace(&message, value, "…");
+        }
         let Some((_, url)) = value.split_once("://") else { continue };
         // An option may contain `@`. In an invalid URL, however, the `?` may be part of the password.
         let is_valid = matches!(value.parse(), Ok(StorageUrl::Redis(_)));
@@ -56,6 +59,11 @@ mod tests {
 
     fn hide(arg: &str) -> String {
         hide_logins(arg, [arg.into()])
+    }
+
+    #[test]
+    fn archive_key_in_place_of_its_file_is_masked() {
+        assert_eq!(hide("--archive-key=AGE-SECRET-KEY-1HUSH"), "--archive-key=…");
     }
 
     #[test]

@@ -193,13 +193,19 @@ pub(crate) struct ServeArgs {
     /// --log-entries-max. Default: a tenth of it
     #[arg(long, value_name = "N")]
     pub(crate) log_entries_kept: Option<u64>,
-    /// Back up continuously to this directory, which all nodes must share. It is never created, and the leader warns
-    /// while it is missing. See `coracle archive --help`
-    #[arg(long, value_name = "DIRECTORY", value_parser = parse::archive, requires = "archive_plaintext")]
-    pub(crate) archive: Option<PathBuf>,
+    /// Back up continuously to s3://BUCKET/FOLDER, or to a directory that all nodes share. The bucket or directory is
+    /// never created, and the leader warns while it is missing. See `coracle archive --help`
+    #[arg(long, value_name = "ARCHIVE", requires = "archive_protection")]
+    pub(crate) archive: Option<String>,
+    /// With --archive: encrypt with the first key in this file, which `coracle archive keygen` creates
+    #[arg(long, value_name = "FILE", group = "archive_protection")]
+    pub(crate) archive_key: Option<PathBuf>,
     /// With --archive: accept that the archive is not encrypted
-    #[arg(long, requires = "archive")]
+    #[arg(long, group = "archive_protection", requires = "archive")]
     pub(crate) archive_plaintext: bool,
+    /// With --archive and without AWS_ACCESS_KEY_ID: get S3 credentials from the cloud's metadata service
+    #[arg(long)]
+    pub(crate) archive_discover_credentials: bool,
     /// With --archive: how far into the past a restore must be able to reach
     #[arg(long, value_name = "DURATION", value_parser = parse::ttl, default_value = "7d")]
     pub(crate) archive_keep: Duration,

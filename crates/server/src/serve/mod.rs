@@ -25,7 +25,6 @@ use coracle::{
     storage::Durability,
     transport::Route,
 };
-use coracle_archive::{Archive, Directory};
 use coracle_discovery::Discovery;
 use coracle_service::{Port, Server, internal::name};
 use serde_json::json;
@@ -39,6 +38,7 @@ use self::{
 use crate::{
     commands::recovery,
     common::{
+        archive::ArchiveAccess,
         connect::ClusterArgs,
         exit::{Code, Failure, Outcome},
         out,
@@ -243,8 +243,14 @@ async fn start(
     if let Some(bytes) = args.disk_reserve {
         builder = builder.disk_reserve(bytes);
     }
-    if let Some(directory) = &args.archive {
-        builder = builder.archive(Archive::plaintext(Directory::new(directory)).keep(args.archive_keep));
+    if let Some(place) = &args.archive {
+        let access = ArchiveAccess {
+            archive_key: args.archive_key.clone(),
+            archive_discover_credentials: args.archive_discover_credentials,
+        };
+        builder = builder.archive(access.open(place)?.keep(args.archive_keep));
+    } else if args.archive_key.is_some() {
+        tracing::warn!("--archive-key has no effect without --archive, so nothing is backed up");
     }
     if let Some(metadata) = &args.metadata {
         builder = builder.metadata(metadata.clone());

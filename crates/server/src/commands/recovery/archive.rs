@@ -7,11 +7,14 @@ use std::{
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
-use coracle_archive::{Archive, ArchiveError, Directory, Point, Replayed, Timeline, TimelineId, Until, Verified};
+use coracle_archive::{
+    Archive, ArchiveError, Directory, Keys, Point, Replay, Replayed, Timeline, TimelineId, Until, Verified,
+};
 use serde_json::{Value as Json, json};
 
 use super::{Summary, blocking};
 use crate::common::{
+    archive::ArchiveAccess,
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
     out, parse,
@@ -26,66 +29,92 @@ pub(crate) enum ArchiveCommand {
     /// The replay needs room for the data in TMPDIR. Exits with 65 if the archive is damaged, or a group has no
     /// snapshot.
     Verify(ArchiveArgs),
+    /// Create a key file for --archive-key
+    ///
+    /// Keep a copy outside the cluster, because nothing can be restored without it.
+    Keygen {
+        /// The file, which must not exist
+        file: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ArchiveArgs {
-    /// The archive's directory
-    #[arg(value_name = "ARCHIVE", value_parser = parse::archive)]
-    archive: PathBuf,
+    /// The archive's directory, or s3://BUCKET/FOLDER
+    #[arg(value_name = "ARCHIVE")]
+    archive: String,
+    #[command(flatten)]
+    access: ArchiveAccess,
 }
 
 /// The point that `coracle restore` takes from an archive.
-#[derive(Clone, Copy, Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct PointArgs {
     /// Restore an archive as of this UTC time, such as 2027-01-02T09:30:00Z, as of a revision, or as of "latest"
     #[arg(long, value_name = "TIME", value_parser = parse::until)]
-    pub(super) until: Option<Until>,
+    until: Option<Until>,
     /// With --until: the timeline to restore, if `coracle archive list` shows several
     #[arg(long, value_name = "ID", requires = "until")]
-    pub(super) timeline: Option<TimelineId>,
+    timeline: Option<TimelineId>,
+    #[command(flatten)]
+    access: ArchiveAccess,
 }
 
-fn open(path: &Path) -> Archive {
-    Archive::plaintext(Directory::new(path))
+/// Returns whether a source is an archive rather than a backup or a node's data.
+pub(super) fn is_archive(place: &str) -> bool {
+    let has_timelines = || match Archive::plaintext(Directory::new(place)).timelines() {
+        Ok(timelines) => !timelines.is_empty(),
+        Err(error) => matches!(error, ArchiveError::KeyRequired),
+    };
+    place.starts_with("s3://") || has_timelines()
 }
 
-/// Returns whether a directory holds an archive.
-pub(super) fn is_archive(path: &Path) -> bool {
-    open(path).timelines().is_ok_and(|timelines| !timelines.is_empty())
-}
-
-/// Returns the timeline that holds the keys, if the archive has one typed state machine with the store beside it.
-pub(super) fn store_timeline(place: &str) -> Option<TimelineId> {
-    match &open(Path::new(place)).timelines().ok()?[..] {
-        [typed, store] if store.is_store && !typed.is_store && typed.cluster == store.cluster => Some(store.id),
-        _ => None,
+impl PointArgs {
+    /// Rebuilds a key-value cluster's state. Returns `None` without `--until`.
+    pub(super) fn replay_cluster(&self, place: &str) -> Outcome<Option<Replayed>> {
+        self.replay(place, |_| None)
     }
-}
 
-/// Rebuilds the keys at a point in an archive, and reports the point that it has reached.
-pub(super) fn replay(place: &str, until: Until, timeline: Option<TimelineId>) -> Outcome<Replayed> {
-    let path = parse::archive(place).map_err(|reason| Failure::new(Code::Usage, reason))?;
-    if path.is_file() {
-        return Err(Failure::new(Code::Usage, format!("--until needs an archive, but {place} is a file")));
+    /// Like [`PointArgs::replay_cluster`], but also finds the keys beside a typed state machine.
+    pub(super) fn replay_keys(&self, place: &str) -> Outcome<Option<Replayed>> {
+        self.replay(place, |archive| match &archive.timelines().ok()?[..] {
+            [typed, store] if store.is_store && !typed.is_store && typed.cluster == store.cluster => Some(store.id),
+            _ => None,
+        })
     }
-    let replayed =
-        timeline.into_iter().fold(open(&path).replay(until), |replay, id| replay.timeline(id)).key_values()?;
-    out::message(format_args!("replayed the archive up to {}", replayed.point()));
-    Ok(replayed)
+
+    fn replay(&self, place: &str, default_timeline: fn(&Archive) -> Option<TimelineId>) -> Outcome<Option<Replayed>> {
+        let Some(until) = self.until else { return Ok(None) };
+        if Path::new(place).is_file() {
+            return Err(Failure::new(Code::Usage, format!("--until needs an archive, but {place} is a file")));
+        }
+        let archive = self.access.open(place)?;
+        let timeline = self.timeline.or_else(|| default_timeline(&archive));
+        let replayed = timeline.into_iter().fold(archive.replay(until), Replay::timeline).key_values()?;
+        out::message(format_args!("replayed the archive up to {}", replayed.point()));
+        Ok(Some(replayed))
+    }
 }
 
 pub(crate) async fn archive(cluster: &ClusterArgs, command: ArchiveCommand) -> Outcome {
     let (json, text) = blocking(move || match command {
-        ArchiveCommand::List(args) => list(&args.archive),
-        ArchiveCommand::Verify(args) => verify(&args.archive),
+        ArchiveCommand::List(args) => list(&args.access.open(&args.archive)?),
+        ArchiveCommand::Verify(args) => verify(&args.access.open(&args.archive)?),
+        ArchiveCommand::Keygen { file } => keygen(&file),
     })
     .await?;
     out::result(cluster, json, text)
 }
 
-fn list(path: &Path) -> Outcome<Summary> {
-    let timelines = open(path).timelines()?;
+fn keygen(file: &Path) -> Outcome<Summary> {
+    Keys::create(file).map_err(|error| Failure::new(Code::Io, error.to_string()))?;
+    let file = file.display().to_string();
+    let text = format!("created {file}\nKeep a copy outside the cluster: nothing can be restored without it.");
+    Ok((json!({ "file": file }), text))
+}
+
+fn list(archive: &Archive) -> Outcome<Summary> {
+    let timelines = archive.timelines()?;
     if timelines.is_empty() {
         return Err(ArchiveError::NotFound { requested: None }.into());
     }
@@ -93,8 +122,8 @@ fn list(path: &Path) -> Outcome<Summary> {
     Ok((json, Vec::from_iter(timelines.iter().map(describe)).join("\n")))
 }
 
-fn verify(path: &Path) -> Outcome<Summary> {
-    let verified = open(path).verify(&env::temp_dir())?;
+fn verify(archive: &Archive) -> Outcome<Summary> {
+    let verified = archive.verify(&env::temp_dir())?;
     let timelines = || verified.iter().map(|it| &it.timeline);
     let is_restorable = |one: &Timeline| {
         timelines().any(|other| (other.cluster, other.group) == (one.cluster, one.group) && !other.ranges.is_empty())
@@ -144,6 +173,11 @@ impl From<ArchiveError> for Failure {
             ArchiveError::Store { .. } => Failure::new(Code::Io, text),
             ArchiveError::Damaged { .. } => Failure::new(Code::Damaged, text)
                 .hint("Points before the damage, or after a later snapshot, can still be restored with --until."),
+            ArchiveError::KeyRequired => {
+                Failure::new(Code::Configuration, text).hint("Pass its key file to --archive-key.")
+            }
+            ArchiveError::WrongKey { .. } => Failure::new(Code::Configuration, text)
+                .hint("The key file must also list the earlier keys. If it does, this object is damaged."),
             ArchiveError::NotFound { .. } => Failure::new(Code::NotFound, text),
             ArchiveError::Ambiguous { .. } => Failure::new(Code::Usage, text)
                 .hint("Run `coracle archive list` to compare them, and pass one to --timeline."),

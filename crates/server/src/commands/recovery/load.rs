@@ -16,12 +16,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
-use super::{
-    LossArgs,
-    archive::{PointArgs, replay, store_timeline},
-    blocking,
-    source::Source,
-};
+use super::{LossArgs, archive::PointArgs, blocking, source::Source};
 use crate::{
     commands::records::{CollectionWriter, Record, Spool, Written, require_none_skipped, warn_of_forged_head},
     common::{
@@ -70,7 +65,7 @@ pub(super) async fn load(
         let backup = backup.clone();
         let selection = selection.clone();
         blocking(move || {
-            let saved = save_replayed(&backup, point)?;
+            let saved = save_replayed(&backup, &point)?;
             let open = || match &saved {
                 Some(file) => Ok(Source::of_reader(&backup, input::open(file.path())?)),
                 None => Source::open(&backup, loss),
@@ -106,9 +101,8 @@ pub(super) async fn load(
 }
 
 /// Writes the state at a point in an archive to a temporary backup file. Returns `None` for any other source.
-fn save_replayed(archive: &str, point: PointArgs) -> Outcome<Option<NamedTempFile>> {
-    let Some(until) = point.until else { return Ok(None) };
-    let mut replayed = replay(archive, until, point.timeline.or_else(|| store_timeline(archive)))?;
+fn save_replayed(archive: &str, point: &PointArgs) -> Outcome<Option<NamedTempFile>> {
+    let Some(mut replayed) = point.replay_keys(archive)? else { return Ok(None) };
     let saved = NamedTempFile::new().and_then(|mut file| io::copy(&mut replayed, &mut file).map(|_| file));
     saved.map(Some).map_err(|error| {
         Failure::io("could not save the replayed keys", &error).hint("Set TMPDIR to a directory with more free space.")

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     LossArgs, RevisionArgs, Summary,
-    archive::{PointArgs, replay},
+    archive::PointArgs,
     as_json, blocking, describe,
     load::{self, Selection},
     source::{Source, unreadable},
@@ -44,7 +44,7 @@ Examples:
   coracle restore monday.backup
   coracle restore monday.backup --storage file:/var/lib/coracle/coracle-data
   coracle restore monday.backup --prefix monday/
-  coracle restore /mnt/backups/shop --until 2027-01-02T09:30:00Z --only orders/";
+  coracle restore s3://backups/shop --archive-key archive.key --until 2027-01-02T09:30:00Z --only orders/";
 
 #[derive(Debug, Default, Args)]
 #[command(after_help = RESTORE_HELP)]
@@ -87,7 +87,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
             "cannot restore to `memory:` storage: the data would be lost when the command exits",
         ));
     }
-    let (json, text) = blocking(move || create(&backup, storage, &name, revision, point, loss)).await?;
+    let (json, text) = blocking(move || create(&backup, storage, &name, revision, &point, loss)).await?;
     out::result(cluster, json, text)
 }
 
@@ -127,7 +127,7 @@ fn create(
     given: Option<StorageUrl>,
     name: &str,
     start: RevisionArgs,
-    point: PointArgs,
+    point: &PointArgs,
     loss: LossArgs,
 ) -> Outcome<Summary> {
     let storage = match given.clone() {
@@ -136,8 +136,8 @@ fn create(
     };
     // Opening the source can take minutes.
     let pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
-    let mut source = match point.until {
-        Some(until) => Source::of_reader(backup, replay(backup, until, point.timeline)?),
+    let mut source = match point.replay_cluster(backup)? {
+        Some(replayed) => Source::of_reader(backup, replayed),
         None => Source::open(backup, loss)?,
     };
     let bar = progress::of_file(source.input.bytes);

@@ -35,7 +35,7 @@ impl Source {
     pub(super) fn open(place: &str, loss: LossArgs) -> Outcome<Source> {
         let path = Path::new(place);
         match place.parse::<StorageUrl>() {
-            _ if path.is_dir() && is_archive(path) => Err(Failure::new(Code::Usage, format!("{place} is an archive"))
+            _ if is_archive(place) => Err(Failure::new(Code::Usage, "the source is an archive")
                 .hint("Use `coracle restore` with --until TIME, or with --until latest.")),
             _ if path.is_dir() => Source::of_node(place, &directory(path)?, loss),
             Ok(url) if !path.exists() => Source::of_node(place, &url, loss),
