@@ -28,6 +28,7 @@ pub mod redis;
 pub mod release;
 pub mod resp;
 pub mod rng;
+pub mod s3;
 pub mod small_disk;
 pub mod state;
 pub mod tools;

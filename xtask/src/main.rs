@@ -7,6 +7,7 @@ mod browser;
 mod clients;
 mod cluster;
 mod compat;
+mod conda;
 mod debian;
 mod dist;
 mod docs;

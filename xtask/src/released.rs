@@ -2,7 +2,9 @@
 
 use std::{
     env::consts::EXE_SUFFIX,
-    fmt, fs,
+    fmt,
+    fs::{self, File},
+    io::Write,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -97,8 +99,9 @@ fn build_command(source: &Path) -> Result<Command> {
     let examples = source.join("crates/server/examples");
     fs::create_dir_all(&examples)?;
     fs::write(examples.join("empty.rs"), "//! Enables dev-dependencies.\nfn main() {}\n")?;
+    add_archive_dependencies(source)?;
     let mut build = cargo();
-    build.current_dir(source).args(["build", "--locked", "--workspace", "--bin", "coracle", "--example", "empty"]);
+    build.current_dir(source).args(["build", "--offline", "--workspace", "--bin", "coracle", "--example", "empty"]);
     // Only intermediate files are shared, so `target/debug/coracle` remains the current version.
     build.env("CARGO_BUILD_BUILD_DIR", root().join("target")).arg("--target-dir").arg(source.join("target"));
     build.args(["--config=profile.dev.debug=false", "--config=profile.dev.incremental=false"]);
@@ -108,6 +111,22 @@ fn build_command(source: &Path) -> Result<Command> {
         build.arg(format!("--config=profile.dev.package.coracle-{package}.opt-level=0"));
     }
     Ok(build)
+}
+
+/// Adds the archive's dependencies as dev-dependencies, because they enable features of tokio and other shared crates.
+/// An offline build adds the versions that were downloaded for the current one to the release's lock file.
+fn add_archive_dependencies(source: &Path) -> Result<()> {
+    for workspace in [&root(), source] {
+        stdout_of(cargo().current_dir(workspace).args(["fetch", "--locked"]))?;
+    }
+    let current = fs::read_to_string(root().join("Cargo.toml"))?;
+    let mut manifest = File::options().append(true).open(source.join("crates/server/Cargo.toml"))?;
+    writeln!(manifest, "\n[target.'cfg(all())'.dev-dependencies]")?;
+    for start in ["age = ", "object_store = "] {
+        let line = current.lines().find(|line| line.starts_with(start));
+        writeln!(manifest, "{}", line.with_context(|| format!("no line in Cargo.toml starts with {start:?}"))?)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! `cargo xtask check-platforms`: compiles for other systems, and with the oldest supported Rust version.
 
-mod conda;
 mod target;
 mod toolchain;
 

@@ -4,8 +4,7 @@ use std::{env, process::Command};
 
 use anyhow::{Context, Result};
 
-use super::conda;
-use crate::debian::installed;
+use crate::{conda, debian::installed};
 
 const ZIG_VERSION: &str = "0.15";
 

@@ -4,8 +4,11 @@ use std::{env, path::PathBuf, process::Command};
 
 use anyhow::{Context, Result};
 
-use super::{Target, conda};
-use crate::process::{builder, root, stdout_of};
+use super::Target;
+use crate::{
+    conda,
+    process::{builder, root, stdout_of},
+};
 
 /// Oldest supported Rust version. Downloads use it too, so that one toolchain serves all checks.
 pub(super) const RUST_MIN: &str = env!("CARGO_PKG_RUST_VERSION");

@@ -4,9 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::{bench, redis, tools};
+use crate::{bench, conda, redis, tools};
 
 const ETCD_VARIABLE: &str = "CORACLE_TEST_ETCD";
+const SEAWEEDFS_VARIABLE: &str = "CORACLE_TEST_SEAWEEDFS";
+const SEAWEEDFS_VERSION: &str = "4.18";
 
 /// Returns the variables for installed programs that tests cannot find by themselves.
 pub(super) fn installed() -> Vec<(&'static str, PathBuf)> {
@@ -18,8 +20,14 @@ pub(super) fn download() -> Vec<(&'static str, PathBuf)> {
     if cfg!(target_os = "linux") {
         reported(tools::run());
     }
-    let programs = [(redis::SERVER_VARIABLE, redis::server()), (ETCD_VARIABLE, bench::etcd())];
+    let programs =
+        [(redis::SERVER_VARIABLE, redis::server()), (ETCD_VARIABLE, bench::etcd()), (SEAWEEDFS_VARIABLE, seaweedfs())];
     programs.into_iter().filter_map(|(variable, program)| Some((variable, reported(program)?))).collect()
+}
+
+/// Returns an S3 server.
+fn seaweedfs() -> Result<PathBuf> {
+    Ok(conda::provide(&["seaweedfs".to_owned()], SEAWEEDFS_VERSION, &[])?.join("bin/weed"))
 }
 
 fn reported<T>(result: Result<T>) -> Option<T> {

@@ -1,9 +1,12 @@
 //! Continuous backup with the binary.
 
+mod adapters;
+mod s3;
+
 use std::{fs, path::Path};
 
 use coracle_tests::{
-    cli::coracle,
+    cli::{CommandOutput, coracle},
     cluster::Cluster,
     wait::{eventually, wait_until},
 };
@@ -12,10 +15,20 @@ fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
+/// Runs a command that writes, and returns a revision that includes it.
+fn write(cluster: &Cluster, args: &[&str]) -> u64 {
+    cluster.cli(&[args, &["--timeout", "60s"]].concat()).expect(0);
+    cluster.statuses().iter().filter_map(|status| status["commit"].as_u64()).max().unwrap()
+}
+
 /// Waits until the archive can restore `revision`, and returns the time that it lists for its end.
 fn wait_for_archive(archive: &str, revision: u64) -> String {
+    wait_for_listing(|| coracle(["archive", "list", archive, "--json"]), revision)
+}
+
+fn wait_for_listing(list: impl Fn() -> CommandOutput, revision: u64) -> String {
     eventually("the archive has the write", || {
-        let listed = coracle(["archive", "list", archive, "--json"]);
+        let listed = list();
         let end = (listed.code == Some(0)).then(|| listed.json()["timelines"][0]["ranges"][0]["to"].clone());
         let end = end.filter(|end| end["index"].as_u64() >= Some(revision));
         end.and_then(|end| Some(end["time"].as_str()?.to_owned())).ok_or(format!("{listed:?}"))
@@ -28,10 +41,6 @@ fn c40_archive_survives_a_leader_kill_and_undoes_a_clear() {
     let directory = folder.path().join("archive");
     let archive = text(&directory);
     let mut cluster = Cluster::start(&["--archive", &archive, "--archive-plaintext"]);
-    let write = |cluster: &Cluster, args: &[&str]| {
-        cluster.cli(&[args, &["--timeout", "60s"]].concat()).expect(0);
-        cluster.statuses().iter().filter_map(|status| status["commit"].as_u64()).max().unwrap()
-    };
     let revision = write(&cluster, &["put", "orders/1", "paddle"]);
     wait_until("status names the missing directory", || cluster.cli(&["status"]).stdout.contains(&archive));
     fs::create_dir(&directory).unwrap();

@@ -1,4 +1,4 @@
-//! Installs toolchains from conda-forge into the user's cache, where all checkouts share them.
+//! Installs toolchains and servers from conda-forge into the user's cache, where all checkouts share them.
 
 use std::{
     env,
@@ -19,7 +19,7 @@ const FOLDER_VARIABLE: &str = "CORACLE_TOOLCHAINS";
 /// Installs `packages` at `version` unless they are already there, and returns the environment's folder.
 ///
 /// The first package names the environment. `options` are passed to micromamba.
-pub(super) fn provide(packages: &[String], version: &str, options: &[&str]) -> Result<PathBuf> {
+pub(crate) fn provide(packages: &[String], version: &str, options: &[&str]) -> Result<PathBuf> {
     let folder = folder()?;
     fs::create_dir_all(&folder).with_context(|| format!("could not create {}", folder.display()))?;
     let lock = File::create(folder.join("lock")).with_context(|| format!("could not write to {}", folder.display()))?;
