@@ -1,6 +1,7 @@
 //! The seeds in which to look for each deliberate bug.
 
 use coracle::internal::probes as toolkit;
+use coracle_archive::internal::probes as archive;
 use coracle_etcd::internal::probes as etcd;
 use coracle_level::internal::probes as level;
 use coracle_node::internal::probes as node;
@@ -12,6 +13,7 @@ use coracle_storage_file::internal::probes as log;
 use coracle_storage_redb::internal::probes as redb;
 
 use crate::{
+    bucket::StoreFault,
     faults::Fault,
     shape::{Profile, Shape, Store, millis},
     workloads::Name,
@@ -71,6 +73,12 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
             (has(Fault::Replace) || shape.store(shape.fragile) == Store::Memory) && runs(Name::Service)
         }
         node::LEADER_TASK_STARTS_EARLY => (restarts_all || has(Fault::Kill)) && runs(Name::Service),
+        archive::FAILED_SEGMENT_SKIPPED => shape.store_faults.contains(&StoreFault::Outage) && !shape.damages_archive(),
+        archive::FOLLOWER_HOLDS_NO_LOG => {
+            runs(Name::Archive) && shape.store_faults.is_empty() && shape.log_entries_max == 300
+        }
+        archive::UNREAD_SNAPSHOT_TRUSTED => shape.damages_archive(),
+        archive::RESTORE_OVERSHOOTS => runs(Name::Archive) && shape.has_exact_clocks(),
         _ => true,
     }
 }

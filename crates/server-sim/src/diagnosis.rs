@@ -66,9 +66,16 @@ fn is_explained(shape: &Shape, kind: &str) -> bool {
     .any(|(explained, applies)| applies && explained.as_str() == kind)
 }
 
+/// Returns whether a problem is about a second timeline, which stays until an operator deletes it. The `archive` workload
+/// checks whether there may be one.
+fn is_rival(problem: &Problem) -> bool {
+    problem.kind == ProblemKind::Archive.as_str() && problem.cause.contains("another recent timeline")
+}
+
 fn check_healthy(clients: &Clients, host: Host) -> Result<()> {
     let list = problems(clients, host)?;
-    let is_healthy = list.problems.iter().all(|problem| is_explained(&clients.shape, &problem.kind));
+    let is_healthy =
+        list.problems.iter().all(|problem| is_explained(&clients.shape, &problem.kind) || is_rival(problem));
     ensure!(is_healthy && list.failures_tolerated == u32::from(clients.shape.nodes - 1) / 2, "n{host}: {list:?}");
     Ok(())
 }

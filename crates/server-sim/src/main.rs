@@ -5,6 +5,7 @@ cfg_if::cfg_if! {
         mod addresses;
         mod application;
         mod batch;
+        mod bucket;
         mod bugs;
         mod bulk_writes;
         mod child;

@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     addresses::Addresses,
-    application,
+    application, bucket,
     faults::Fault,
     os::{self, Host},
     service,
@@ -161,5 +161,6 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded, .. }: &A
         StartMode::Join => builder.join(others),
         StartMode::Bootstrap | StartMode::Successor => builder.peers(others),
     };
+    let builder = if shape.has_archive() { builder.archive(bucket::KEY_VALUES.archive()) } else { builder };
     if *is_embedded { builder } else { builder.runtime(runtime::Handle::current()) }
 }

@@ -51,6 +51,7 @@ pub(crate) fn all() -> impl Iterator<Item = Probe> {
         coracle_level::internal::probes::ALL,
         coracle_typed::internal::probes::ALL,
         coracle::internal::probes::ALL,
+        coracle_archive::internal::probes::ALL,
         coracle_listener::internal::probes::ALL,
         coracle_redis::internal::probes::ALL,
         coracle_etcd::internal::probes::ALL,

@@ -12,12 +12,13 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
+use coracle_archive::Keys;
 use coracle_storage::internal::simulator::Probe;
 use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
 
 use crate::{
-    bulk_writes,
+    bucket, bulk_writes,
     clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, eventually},
     cluster::Cluster,
     diagnosis, efficiency,
@@ -58,6 +59,10 @@ pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Probe>, folder: PathB
 
 fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: PathBuf, mut rng: Rng) -> Result<()> {
     let shape = clients.shape.clone();
+    if shape.has_encrypted_archive {
+        let keys = Keys::create(tempfile::tempdir()?.path().join("key"))?;
+        bucket::KEYS.get_or_init(|| keys);
+    }
     let mut cluster = Cluster::start(shape.clone(), folder, clients.clone(), rng.fork())?;
     if shape.workloads.contains(&Name::Collections) {
         collections::fill(&clients);

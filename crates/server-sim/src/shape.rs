@@ -6,6 +6,7 @@ use clap::ValueEnum;
 use fastrand::Rng;
 
 use crate::{
+    bucket::StoreFault,
     faults::{self, Fault},
     os::Host,
     workloads::{self, Name},
@@ -122,6 +123,8 @@ pub(crate) struct Shape {
     pub(crate) migrates_early: bool,
     /// Whether the service keeps its typed state in a file of its own.
     pub(crate) has_external_state: bool,
+    pub(crate) has_encrypted_archive: bool,
+    pub(crate) store_faults: Vec<StoreFault>,
     pub(crate) faults: Vec<Fault>,
     pub(crate) workloads: Vec<Name>,
 }
@@ -185,6 +188,8 @@ impl Shape {
             starts_restored: false,
             migrates_early: rng.bool(),
             has_external_state: seed.is_multiple_of(2),
+            has_encrypted_archive: false,
+            store_faults: Vec::new(),
             faults: Vec::new(),
             workloads: Vec::new(),
         };
@@ -209,7 +214,22 @@ impl Shape {
             profile == Profile::Usual && !shape.has_application() && !shape.has_service() && rng.u8(..8) == 0;
         let shape = Shape { first_format, faults, starts_restored, ..shape };
         let shape = Shape { other_stores: shape.choose_stores(rng), ..shape };
+        let shape = if shape.has_archive() { shape.for_archive(rng) } else { shape };
         if profile == Profile::Usual && rng.bool() { shape.with_preemption(rng) } else { shape }
+    }
+
+    /// Chooses the object store's faults, and leaves time for several snapshots in one cluster's archive.
+    fn for_archive(self, rng: &mut Rng) -> Shape {
+        use StoreFault::*;
+        let is_healthy = rng.u8(..3) == 0;
+        let kinds = [Outage, LostResponse, LateRequest, StaleListing, Damage];
+        Shape {
+            store_faults: kinds.into_iter().filter(|_| !is_healthy && rng.bool()).collect(),
+            has_encrypted_archive: rng.u8(..4) == 0,
+            duration: self.duration + Duration::from_secs(7),
+            starts_restored: false,
+            ..self
+        }
     }
 
     /// Removes what a node that replaces wiped members cannot use, and clocks that would double its wait.
@@ -346,6 +366,14 @@ impl Shape {
 
     pub(crate) fn has_service(&self) -> bool {
         self.workloads.contains(&Name::Service)
+    }
+
+    pub(crate) fn has_archive(&self) -> bool {
+        self.workloads.contains(&Name::Archive)
+    }
+
+    pub(crate) fn damages_archive(&self) -> bool {
+        self.store_faults.contains(&StoreFault::Damage)
     }
 
     pub(crate) fn has_scarce_disks(&self) -> bool {

@@ -49,7 +49,13 @@ impl io::Write for Log {
         let host = os::host();
         os::without_preemption(|| print!("{text}"));
         COUNTED.iter().filter(|it| text.contains(*it)).for_each(|it| count(&format!("nodes: {it}")));
-        let is_excused = || host == os::CLIENTS || os::with_disk(host, |disk| disk.is_damaged);
+        let is_excused = || {
+            let is_store_faulty =
+                || ["Damage", "StaleListing"].iter().any(|it| counted(&format!("archive faults: {it}")) > 0);
+            host == os::CLIENTS
+                || os::with_disk(host, |disk| disk.is_damaged)
+                || text.contains("damaged archive") && is_store_faulty()
+        };
         if text.contains("diverged") || text.contains("damaged") && !is_excused() {
             violation(format_args!("n{host} reports damage that no fault has caused: {}", text.trim()));
         }
@@ -87,6 +93,11 @@ pub(crate) fn note(text: impl fmt::Display) {
 /// Counts an event, so that a report shows what the seeds have covered.
 pub(crate) fn count(name: &str) {
     os::without_preemption(|| *COUNTS.lock().entry(name.to_owned()).or_default() += 1);
+}
+
+/// Returns how often an event has been counted.
+pub(crate) fn counted(name: &str) -> u64 {
+    os::without_preemption(|| COUNTS.lock().get(name).copied().unwrap_or(0))
 }
 
 /// Runs `work`, and names the workload in any violation that it finds.

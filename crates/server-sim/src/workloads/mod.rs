@@ -1,6 +1,7 @@
 //! The clients that run under faults, and what they check.
 
 mod access;
+mod archive;
 mod ballast;
 mod bank;
 pub(crate) mod collections;
@@ -88,6 +89,7 @@ pub(crate) enum Name {
     Journal,
     Restores,
     Service,
+    Archive,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -105,11 +107,14 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
         Ledgers | Journal | Service if !shape.has_small_limits || shape.has_scarce_disks() => false,
+        // It needs short intervals and room for snapshots, which would count as a steady cluster's waste.
+        Archive if !shape.has_small_limits || shape.profile == Profile::TinyDisks || shape.is_steady => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
         Ballast => shape.profile == Profile::TinyDisks,
         Ledgers if shape.replaces_wiped() => rng.u8(..3) == 0,
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
+        Archive => rng.u8(..200) < percent,
         // They start more nodes.
         Journal | Restores | Service => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
@@ -161,6 +166,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Journal => Box::new(journal::Journal::open(clients)),
         Name::Restores => Box::new(restores::Restores),
         Name::Service => Box::new(service::Service::open(clients, rng)),
+        Name::Archive => Box::<archive::Archived>::default(),
         Name::Space => Box::new(space::Space),
     })
 }

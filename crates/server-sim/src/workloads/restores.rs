@@ -12,7 +12,7 @@ use coracle::level::{
 };
 use parking_lot::Mutex;
 
-use super::{Client, Workload, label, padded};
+use super::{Client, Workload, archive, label, padded};
 use crate::{
     clients::{ADMIN, Clients, Failure, eventually},
     cluster::Cluster,
@@ -97,9 +97,9 @@ fn read(backup: &[u8]) -> (Revision, BTreeMap<Bytes, Bytes>) {
     (summary.unwrap_or_else(|error| violation(format_args!("a backup is unreadable: {error}"))).revision, rows)
 }
 
-/// Replaces the cluster with one that is restored from the workload's backup, or else from a new one.
+/// Replaces the cluster with one that is restored from the archive, the workload's backup, or else a new backup.
 pub(crate) fn restore(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
-    let kept = BACKUP.lock().take();
+    let kept = archive::REPLAYED.lock().take().or(BACKUP.lock().take());
     let backup = kept.unwrap_or_else(|| eventually("a backup is complete", || download(clients)));
     let (revision, expected) = read(&backup);
     cluster.restore(&backup)?;

@@ -19,7 +19,7 @@ pub(crate) use self::{
     requests::{Request, convert, lines},
 };
 use super::{Application, Call, PEER_TIMEOUT, call};
-use crate::{clients::Outcome, os::Host, shape::millis, trace::count};
+use crate::{bucket, clients::Outcome, os::Host, shape::millis, trace::count};
 
 /// The group's number. Its restored copies have higher ones.
 pub(crate) const GROUP: u64 = 10;
@@ -48,6 +48,7 @@ impl Application {
             let builder =
                 if is_upgraded { self.journal::<SecondJournal>(GROUP) } else { self.journal::<FirstJournal>(GROUP) };
             let builder = if self.is_replacement { builder.join(&self.peers) } else { builder.peers(&self.peers) };
+            let builder = if self.shape.has_archive() { builder.archive(bucket::JOURNAL.archive()) } else { builder };
             let member = match self.start(GROUP, builder).await {
                 Err(BuildError::Start(StartError::NotTakenIn(JoinRefusal::Wiped { member }))) => member,
                 started => return Ok(started.map(drop)?),

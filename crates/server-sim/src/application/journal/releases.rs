@@ -14,9 +14,9 @@ pub(crate) type Line = (usize, String);
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Entry {
     /// The log index at which it was appended.
-    pub(super) index: u64,
+    pub(crate) index: u64,
     pub(super) text: String,
-    pub(super) is_delayed: bool,
+    pub(crate) is_delayed: bool,
 }
 
 /// The state that both releases have.
