@@ -50,6 +50,11 @@ def manifests() -> None:
     assert secrets(upgraded["CronJob"]["spec"]["jobTemplate"]["spec"]) == ["coracle-admin"]
     rules = objects["PrometheusRule"]["spec"]["groups"][0]["rules"]
     assert rules and all('{namespace="default",service="coracle-nodes"}' in rule["expr"] for rule in rules)
+    archived = render("archive.url=s3://backups/shop,archive.credentialsSecret=s3")["StatefulSet"]["spec"]
+    node = archived["template"]["spec"]["containers"][0]
+    assert secrets(archived) == ["coracle-node", "coracle-archive"] and {"secretRef": {"name": "s3"}} in node["envFrom"]
+    assert {"name": "CORACLE_ARCHIVE", "value": "s3://backups/shop"} in node["env"]
+    render("archive=null")
     # `--reuse-values` omits the values that an older chart did not have.
     render("prometheusRule=null,redis.enabled=true,redis.mode=null,redis.sentinel=null,tls.backupSecret=null")
     print("ok  render the manifests")

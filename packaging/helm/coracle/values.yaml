@@ -72,5 +72,16 @@ backup:
   # Number of backups to keep.
   keep: 7
 
+archive:
+  # s3://BUCKET/FOLDER. Setting it enables continuous backup.
+  url: ""
+  # How far into the past a restore must be able to reach.
+  keep: 7d
+  # Secret whose key archive.key comes from `coracle archive keygen`. Default: NAME-archive.
+  keySecret: ""
+  # Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and optionally AWS_REGION and AWS_ENDPOINT_URL.
+  # To use the machine's role instead, set options.archive-discover-credentials.
+  credentialsSecret: ""
+
 # Start the pods without their nodes, for `coracle restore`, `recover` and `doctor`. The cluster is down meanwhile.
 maintenance: false

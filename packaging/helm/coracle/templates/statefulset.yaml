@@ -2,6 +2,10 @@
 {{- if and .Values.redis.sentinel (or (not .Values.redis.enabled) (eq (toString .Values.redis.mode) "cluster")) }}
 {{- fail "redis.sentinel requires redis.enabled, and cannot be used with redis.mode=cluster" }}
 {{- end -}}
+{{- $archive := .Values.archive | default dict -}}
+{{- if and $archive.url (not $archive.credentialsSecret) (not (get (.Values.options | default dict) "archive-discover-credentials")) }}
+{{- fail "archive.url requires archive.credentialsSecret or options.archive-discover-credentials" }}
+{{- end -}}
 # Values that depend on the replica count. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -51,6 +55,10 @@ spec:
           envFrom:
             - configMapRef:
                 name: {{ $name }}
+            {{- if and $archive.url $archive.credentialsSecret }}
+            - secretRef:
+                name: {{ quote $archive.credentialsSecret }}
+            {{- end }}
           env:
             - name: MEMORY_REQUEST
               valueFrom:
@@ -80,6 +88,14 @@ spec:
             - name: CORACLE_REDIS_SENTINEL
               value: 0.0.0.0:9890
             {{- end }}
+            {{- end }}
+            {{- if $archive.url }}
+            - name: CORACLE_ARCHIVE
+              value: {{ quote $archive.url }}
+            - name: CORACLE_ARCHIVE_KEY
+              value: /etc/coracle/archive/archive.key
+            - name: CORACLE_ARCHIVE_KEEP
+              value: {{ $archive.keep | default "7d" | quote }}
             {{- end }}
             {{- range $option, $value := .Values.options }}
             - name: CORACLE_{{ $option | upper | replace "-" "_" }}
@@ -141,11 +157,21 @@ spec:
             - name: node
               mountPath: /etc/coracle/node
             {{- end }}
+            {{- if $archive.url }}
+            - name: archive
+              mountPath: /etc/coracle/archive
+            {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
         {{- if .Values.tls.enabled }}
         {{- include "coracle.secretVolume" (list . "node") | nindent 8 }}
+        {{- end }}
+        {{- if $archive.url }}
+        - name: archive
+          secret:
+            secretName: {{ $archive.keySecret | default (print $name "-archive") | quote }}
+            defaultMode: 0440
         {{- end }}
   volumeClaimTemplates:
     - metadata:
