@@ -34,6 +34,10 @@ impl Leader<'_> {
     /// Returns if someone else has continued, forked or deleted the leader's history.
     pub(super) async fn keep_pruning(&self, run: Run) {
         sleep(limit(FIRST_DELAY, TICK)).await;
+        // Until a new timeline's first upload has completed, the timeline would seem to have been deleted.
+        while self.progress.lock().position().is_some_and(|position| position.tip() == 0) {
+            sleep(TICK).await;
+        }
         loop {
             let check = || async {
                 let position = self.progress.lock().position().ok_or(Failure::Stopped)?;

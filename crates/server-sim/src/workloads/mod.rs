@@ -114,7 +114,8 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Ledgers if shape.replaces_wiped() => rng.u8(..3) == 0,
         // It excludes two faults, so it runs less often.
         Ledgers => rng.u8(..200) < percent,
-        Archive => rng.u8(..200) < percent,
+        // Its seeds are longer, so it does not favor those with many workloads.
+        Archive => rng.u8(..12) == 0,
         // They start more nodes.
         Journal | Restores | Service => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),

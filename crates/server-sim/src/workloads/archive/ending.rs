@@ -39,9 +39,6 @@ impl Archived {
         self.replay_states(&clients.shape);
         let archive = KEY_VALUES.copy().archive();
         expect("the archive is incomplete", check_completeness(&clients.shape, &archive));
-        if clients.shape.has_exact_clocks() {
-            self.check_times(&clients.shape, &archive, rng);
-        }
         for _ in 0..3 {
             expect("cannot damage the archive", self.check_damage(last, rng));
         }
@@ -65,29 +62,6 @@ impl Archived {
             let state = self.states.lock()[&index].clone();
             replay_state(&archive, timeline, index, &state).map(|()| index)
         })
-    }
-
-    /// Checks that a restore to a time has no write that was sent later.
-    fn check_times(&self, shape: &Shape, archive: &Archive, rng: &mut Rng) {
-        let writes = self.writes.lock().clone();
-        for timeline in timelines(archive) {
-            let archived = Vec::from_iter(writes.iter().filter(|(index, _)| contains(&timeline, **index)));
-            for (index, sent) in rng.choose_multiple(archived, 2) {
-                let target = Until::Time(*sent - Duration::from_millis(1));
-                let point = match replay::key_values(archive, &timeline, target) {
-                    Ok((point, _)) => point,
-                    Err(error) => match error.downcast_ref() {
-                        Some(ArchiveError::Unreachable { .. } | ArchiveError::UnknownTime { .. }) => continue,
-                        Some(ArchiveError::Damaged { .. }) if shape.damages_archive() => continue,
-                        _ => violation(format_args!("a restore to {target} has failed: {error}")),
-                    },
-                };
-                if point.index >= *index {
-                    violation(format_args!("a restore to {target} has reached {point}, but {index} was sent later"));
-                }
-                count("restores to a time checked");
-            }
-        }
     }
 
     /// Checks that neither a damaged object nor a wrong key yields a wrong state.

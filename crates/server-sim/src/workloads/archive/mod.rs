@@ -12,7 +12,8 @@ use std::{
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle::core::Index;
-use coracle_archive::{Archive, Timeline, Until};
+use coracle_archive::{Archive, ArchiveError, Timeline, Until};
+use fastrand::Rng;
 use parking_lot::Mutex;
 
 use super::{Client, Workload};
@@ -60,6 +61,9 @@ impl Workload for Archived {
                 while os::now() < client.pace.end {
                     sleep(millis(1000));
                     self.replay_states(client.shape());
+                    if client.shape().has_exact_clocks() {
+                        self.check_times(&client.clients.shape, &mut client.rng);
+                    }
                 }
             }
         }
@@ -107,6 +111,30 @@ impl Archived {
             let time = SystemTime::now();
             if let Ok(revision) = client.native(async |db| db.del("archive/none").await) {
                 self.writes.lock().insert(Index(revision.0), time);
+            }
+        }
+    }
+
+    /// Checks that a restore to a time has no write that was sent later.
+    fn check_times(&self, shape: &Shape, rng: &mut Rng) {
+        let archive = &KEY_VALUES.copy().archive();
+        let writes = self.writes.lock().clone();
+        for timeline in timelines(archive) {
+            let archived = Vec::from_iter(writes.iter().filter(|(index, _)| contains(&timeline, **index)));
+            if let Some((index, sent)) = rng.choice(archived) {
+                let target = Until::Time(*sent - Duration::from_millis(1));
+                let point = match replay::key_values(archive, &timeline, target) {
+                    Ok((point, _)) => point,
+                    Err(error) => match error.downcast_ref() {
+                        Some(ArchiveError::Unreachable { .. } | ArchiveError::UnknownTime { .. }) => continue,
+                        Some(ArchiveError::Damaged { .. }) if shape.damages_archive() => continue,
+                        _ => violation(format_args!("a restore to {target} has failed: {error}")),
+                    },
+                };
+                if point.index >= *index {
+                    violation(format_args!("a restore to {target} has reached {point}, but {index} was sent later"));
+                }
+                count("restores to a time checked");
             }
         }
     }
