@@ -4,13 +4,16 @@ use crate::common;
 use std::{
     future::poll_fn,
     pin::pin,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, atomic::Ordering, mpsc},
     task::{Context, Poll, Waker},
+    thread::{self, ThreadId},
     time::{Duration, Instant},
 };
 
 use crate::common::{DEADLINE, Mode, cluster, options, start, stores};
+use bytes::Bytes;
 use coracle_node::{Consistency, Detail, Node, Observation, RequestError, StopReason};
+use coracle_storage::{InMemory, Machine};
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
 
@@ -87,6 +90,40 @@ async fn commands_that_arrive_during_a_write_share_their_message() {
             }
         }
     }
+}
+
+/// A state machine that reports the thread on which it is saved.
+struct Witness(mpsc::Sender<ThreadId>);
+
+impl Machine for Witness {
+    fn apply(&mut self, _: &[u8]) -> Bytes {
+        Bytes::new()
+    }
+
+    fn query(&self, _: &[u8]) -> Bytes {
+        Bytes::new()
+    }
+
+    fn save(&self) -> Bytes {
+        self.0.send(thread::current().id()).unwrap();
+        Bytes::new()
+    }
+
+    fn load(&mut self, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Deleting the older snapshots syncs their directory, and a hung disk would then stop the heartbeats.
+#[tokio::test]
+async fn c18_inline_state_begins_a_snapshot_outside_the_event_loop() {
+    let (witness, threads) = mpsc::channel();
+    let machine = Box::new(InMemory::new(Witness(witness)).inline());
+    let transport = Arc::new(MemoryNetwork::new().transport());
+    let node = Node::start(options(1, 1), stores(1).remove(0), transport, machine).await.unwrap();
+    node.propose("x").await.unwrap();
+    node.snapshot().await.unwrap();
+    assert_ne!(threads.try_iter().last().unwrap(), thread::current().id());
 }
 
 #[tokio::test(flavor = "multi_thread")]
