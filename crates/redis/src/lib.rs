@@ -31,6 +31,7 @@
 //! ```
 
 mod access;
+mod blocker;
 pub mod check;
 mod command;
 mod connection;

@@ -8,7 +8,8 @@ use coracle_kv::{
     procedure::{KeyCount, StateReader},
     store::{Kv, ReadRequest, ReadResponse, ScanPage, ScanSpec},
 };
-use tokio::runtime::Handle;
+
+use crate::blocker::Blocker;
 
 /// Synchronous reads of the store's rows.
 pub(crate) trait Source {
@@ -40,13 +41,13 @@ pub(crate) trait Source {
 pub(crate) struct RemoteSource<'a> {
     pub(crate) kv: &'a dyn Kv,
     pub(crate) at: ReadAt,
-    pub(crate) runtime: &'a Handle,
+    pub(crate) blocker: &'a Blocker,
 }
 
 impl RemoteSource<'_> {
     /// Returns the log time, and the first key's deadline if that key exists.
     fn deadlines(&self, keys: &[Bytes]) -> Result<(Duration, Option<Option<Duration>>)> {
-        match self.runtime.block_on(self.kv.lookup(self.at, ReadRequest::Deadlines(keys.to_vec())))?.value {
+        match self.blocker.block_on(self.kv.lookup(self.at, ReadRequest::Deadlines(keys.to_vec())))?.value {
             ReadResponse::Deadlines { now, keys } => Ok((now, keys.into_iter().next().flatten())),
             _ => Err(Error::Protocol("unexpected response type".to_owned())),
         }
@@ -55,7 +56,7 @@ impl RemoteSource<'_> {
 
 impl Source for RemoteSource<'_> {
     fn get(&self, key: &Bytes) -> Result<Option<(Bytes, Revision)>> {
-        let mut read = self.runtime.block_on(self.kv.get_many(self.at, vec![key.clone()]))?;
+        let mut read = self.blocker.block_on(self.kv.get_many(self.at, vec![key.clone()]))?;
         Ok(read.value.pop().flatten().map(|found| (found.value, found.modified)))
     }
 
@@ -70,7 +71,7 @@ impl Source for RemoteSource<'_> {
     fn page(&self, range: &KeyRange, reverse: bool, limit: usize) -> Result<ScanPage> {
         let (KeyRange { from, to }, limit) = (range.clone(), u32::try_from(limit).unwrap_or(u32::MAX));
         let scan = ScanSpec { from, to, reverse, limit, values: true };
-        Ok(self.runtime.block_on(self.kv.page(self.at, scan))?.value)
+        Ok(self.blocker.block_on(self.kv.page(self.at, scan))?.value)
     }
 
     fn key_count(&self, _: u32) -> Result<Option<KeyCount>> {

@@ -167,7 +167,7 @@ impl Executor {
     }
 
     fn run(mut self, events: &mpsc::Receiver<Event>) {
-        let runtime = self.runner.runtime.clone();
+        let runtime = self.runner.blocker.runtime().clone();
         let _entered = runtime.enter();
         loop {
             loop {

@@ -17,10 +17,9 @@ use coracle_kv::{
     procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Margin, fingerprint, split_versioned},
     store::{Kv, WriteRequest, WriteResponse},
 };
-use tokio::runtime::Handle;
 
 use super::message::{self, Message, TicketKey};
-use crate::{data::Changes, internal::probes};
+use crate::{blocker::Blocker, data::Changes, internal::probes};
 
 /// Approximate size of a row in an entry, besides its key and value.
 const ROW_BYTES: usize = 40;
@@ -30,7 +29,7 @@ const GUARD_TTL: Duration = Duration::from_secs(600);
 /// Proposes entries one at a time, and blocks until each is applied.
 pub(super) struct Outbox<'a> {
     pub(super) kv: &'a dyn Kv,
-    pub(super) runtime: &'a Handle,
+    pub(super) blocker: &'a Blocker,
 }
 
 impl Outbox<'_> {
@@ -38,7 +37,7 @@ impl Outbox<'_> {
     pub(super) fn send_reply(&self, key: TicketKey, attempt: u64, reply: &Bytes) -> Result<()> {
         reply.chunks(entry_bytes()).try_for_each(|part| {
             let part = message::encode(&Message::Part(key, attempt, reply.slice_ref(part)));
-            self.runtime.block_on(self.kv.update(WriteRequest::Signal(part), None)).map(drop)
+            self.blocker.block_on(self.kv.update(WriteRequest::Signal(part), None)).map(drop)
         })
     }
 
@@ -89,7 +88,7 @@ impl Outbox<'_> {
             is_announced: false,
         };
         let update = WriteRequest::Effects(Box::new(effects.within(margin)));
-        match self.runtime.block_on(self.kv.update(update, None))? {
+        match self.blocker.block_on(self.kv.update(update, None))? {
             WriteResponse::Completed(..) => {
                 probes::ROWS_STAGED.widen();
                 Ok(())

@@ -22,13 +22,13 @@ use coracle_kv::{
     store::{WriteRequest, WriteResponse},
 };
 use tokio::{
-    runtime::Handle,
     sync::OnceCell,
     time::{Instant, sleep},
 };
 
 use super::{Caller, Invocation, Outcome, invocation::Execution, threads};
 use crate::{
+    blocker::Blocker,
     command::{
         self,
         direct::{Write, Written},
@@ -112,12 +112,14 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
     }
     let shared = (caller.clone(), invocation.clone());
     let run = move |at: Option<Revision>, reserve: threads::Reserve<'_>| {
-        let ((caller, invocation), revision, runtime) = (&shared, at.unwrap_or_default(), Handle::current());
-        let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
+        let (caller, invocation) = &shared;
+        let revision = at.unwrap_or_default();
+        let blocker = Blocker::new();
+        let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), blocker: &blocker };
         let services = &caller.procedures.services;
         let settings = Settings::new(&source, &services.clock, layout);
         let is_read_only = !caller.access.is_writer();
-        let reading = LazyCell::new(|| runtime.block_on(ClockReading::take(&*caller.procedures.kv)));
+        let reading = LazyCell::new(|| blocker.block_on(ClockReading::take(&*caller.procedures.kv)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
         (
             invocation.execute(services, Settings { is_read_only, reserve, read_clock: &read_clock, ..settings }),

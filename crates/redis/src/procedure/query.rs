@@ -10,10 +10,10 @@ use coracle_kv::{
     Error, ReadAt, Result, Revision,
     procedure::{Expected, StateReader, fingerprint},
 };
-use tokio::runtime::Handle;
 
 use super::{Caller, Invocation, Outcome, invocation::Execution, threads};
 use crate::{
+    blocker::Blocker,
     command::{self, Flags, Services, Spec},
     cpu,
     data::{Layout, LocalSource, RemoteSource, Settings},
@@ -103,8 +103,8 @@ async fn offload(
     let invocation = invocation.clone();
     let run = move |at: Option<Revision>, reserve: threads::Reserve<'_>| {
         let kv = &**shared.db.kv();
-        let runtime = &Handle::current();
-        let remote = RemoteSource { kv, at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime };
+        let blocker = &Blocker::new();
+        let remote = RemoteSource { kv, at: at.map_or(ReadAt::Stale, ReadAt::Revision), blocker };
         let source = LocalSource { state: &*state, at, remote: Some(remote) };
         attempt(&invocation, &shared.procedures.services, &source, mode, reserve).0
     };

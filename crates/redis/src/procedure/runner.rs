@@ -16,7 +16,6 @@ use coracle_kv::{
     store::Kv,
 };
 use coracle_listener::Purpose;
-use tokio::runtime;
 
 use super::{
     invocation::Execution,
@@ -27,6 +26,7 @@ use super::{
     turns::Turns,
 };
 use crate::{
+    blocker::Blocker,
     command::Services,
     data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource, Settings},
     internal::probes,
@@ -41,7 +41,7 @@ pub(super) struct Runner {
     services: Arc<Services>,
     /// The last term whose leader has confirmed that it has an executor.
     serving: Arc<AtomicU64>,
-    pub(super) runtime: runtime::Handle,
+    pub(super) blocker: Blocker,
     /// The last log clock reading, and the time just before it. It is valid for all jobs received by then.
     reading: Cell<Option<(Instant, ClockReading)>>,
 }
@@ -55,8 +55,8 @@ impl Runner {
         serving: Arc<AtomicU64>,
     ) -> Runner {
         let state = replica.state();
-        let runtime = runtime::Handle::current();
-        Runner { db: Level::new(kv), replica, state, services, serving, runtime, reading: Cell::new(None) }
+        let blocker = Blocker::new();
+        Runner { db: Level::new(kv), replica, state, services, serving, blocker, reading: Cell::new(None) }
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
@@ -64,7 +64,7 @@ impl Runner {
     }
 
     pub(super) fn outbox(&self) -> Outbox<'_> {
-        Outbox { kv: &**self.kv(), runtime: &self.runtime }
+        Outbox { kv: &**self.kv(), blocker: &self.blocker }
     }
 
     pub(super) fn applied(&self) -> Revision {
@@ -87,13 +87,13 @@ impl Runner {
         if self.replica.leadership().is_leader {
             return Ok(());
         }
-        self.runtime.block_on(self.kv().contains_many(ReadAt::Linearizable, Vec::new())).map(drop)
+        self.blocker.block_on(self.kv().contains_many(ReadAt::Linearizable, Vec::new())).map(drop)
     }
 
     /// Returns whether the keys that a job watches are unchanged.
     pub(super) fn holds_watches(&self, job: &Job) -> Result<bool> {
         let watches = job.invocation.watches(Layout::Versioned);
-        if watches.is_empty() { Ok(true) } else { self.runtime.block_on(portable::hold(&self.db, watches)) }
+        if watches.is_empty() { Ok(true) } else { self.blocker.block_on(portable::hold(&self.db, watches)) }
     }
 
     /// Checks a procedure's reads against its user's current roles, which may be narrower than when it was queued. The
@@ -120,7 +120,7 @@ impl Runner {
 
     /// Runs a procedure on the latest committed revision, and returns that too.
     pub(super) fn run_pinned(&self, job: &Job, turns: &Turns) -> Result<(Execution, Revision)> {
-        let snapshot = self.runtime.block_on(self.db.snapshot()).map_err(as_retryable)?;
+        let snapshot = self.blocker.block_on(self.db.snapshot()).map_err(as_retryable)?;
         probes::PROCEDURE_PINNED.widen();
         let source = self.source(Some(snapshot.revision()));
         let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
@@ -130,7 +130,7 @@ impl Runner {
     fn source(&self, at: Option<Revision>) -> LocalSource<'_> {
         // An entry does not check a lease's deadline, so this replica must not have missed a renewal.
         let leases_at = at.map_or(ReadAt::Linearizable, ReadAt::Revision);
-        let remote = RemoteSource { kv: &**self.kv(), at: leases_at, runtime: &self.runtime };
+        let remote = RemoteSource { kv: &**self.kv(), at: leases_at, blocker: &self.blocker };
         LocalSource { state: &*self.state, at, remote: Some(remote) }
     }
 
@@ -180,7 +180,7 @@ impl Runner {
             return Ok(reading);
         }
         let began = Instant::now();
-        let reading = self.runtime.block_on(ClockReading::take(&**self.kv())).map_err(as_retryable)?;
+        let reading = self.blocker.block_on(ClockReading::take(&**self.kv())).map_err(as_retryable)?;
         self.reading.set(Some((began, reading)));
         Ok(reading)
     }
