@@ -124,6 +124,13 @@ impl Bucket {
         Bucket(Arc::new(Mutex::new(Contents { changes, ..Contents::default() })))
     }
 
+    /// Returns a copy with every object that was ever stored.
+    pub(crate) fn copy_without_pruning(&self) -> Bucket {
+        let copy = self.copy();
+        copy.with(|contents| contents.changes.retain(|(_, (_, content))| content.is_some()));
+        copy
+    }
+
     /// Returns the number of deletions so far.
     pub(crate) fn deletions(&self) -> usize {
         self.with(|contents| contents.changes.iter().filter(|(_, (_, content))| content.is_none()).count())

@@ -37,8 +37,9 @@ impl Archived {
         sleep(FAULT_TIME_MAX);
         let last = self.wait_until_archived(clients);
         self.replay_states(&clients.shape);
-        let archive = KEY_VALUES.copy().archive();
-        expect("the archive is incomplete", check_completeness(&clients.shape, &archive));
+        for bucket in [KEY_VALUES.copy(), KEY_VALUES.copy_without_pruning()] {
+            expect("the archive is incomplete", check_completeness(&clients.shape, &bucket.archive()));
+        }
         for _ in 0..3 {
             expect("cannot damage the archive", self.check_damage(last, rng));
         }
