@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
-use coracle::storage::MachineKind;
+use coracle::{core::Index, storage::MachineKind};
 
-use crate::{Archive, ArchiveError, Timeline, catalog::History, object::damaged, replay::Scratch};
+use crate::{
+    Archive, ArchiveError, Timeline, catalog::History, name::Name, object::damaged, replay::Scratch,
+    timelines::are_related,
+};
 
 /// A timeline whose objects are all intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +31,7 @@ impl Archive {
             return Err(ArchiveError::NotFound { requested: None });
         }
         let verify = |history| {
+            check_ancestry(history, &all)?;
             self.check_objects(history)?;
             Ok(Verified { is_replayed: self.replay_ranges(history, scratch)?, timeline: self.describe(history, &all)? })
         };
@@ -39,7 +43,7 @@ impl Archive {
             let run = later.name.run;
             let is_known_gap = (run.fork, run.first) == (earlier.last, later.first);
             if earlier.last.next() != later.first && !is_known_gap {
-                return Err(damaged(&later.name, format!("the entries between {} and it are missing", earlier.last)));
+                return Err(missing_before(&later.name, earlier.last));
             }
         }
         history.segments.iter().try_for_each(|span| self.read_segment(&span.name).map(drop))?;
@@ -61,4 +65,17 @@ impl Archive {
         }
         Ok(is_replayed)
     }
+}
+
+/// Fails if a history has lost the objects that connect it to an earlier part of its timeline.
+fn check_ancestry(history: &History, all: &[History]) -> Result<(), ArchiveError> {
+    let earlier = all.iter().find(|other| are_related(other, history) && other.end().next() < history.start());
+    match earlier.zip(history.segments.first()) {
+        Some((earlier, first)) => Err(missing_before(&first.name, earlier.end())),
+        None => Ok(()),
+    }
+}
+
+fn missing_before(name: &Name, last_found: Index) -> ArchiveError {
+    damaged(name, format!("the entries between {last_found} and it are missing"))
 }

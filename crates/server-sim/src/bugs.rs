@@ -74,9 +74,7 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         }
         node::LEADER_TASK_STARTS_EARLY => (restarts_all || has(Fault::Kill)) && runs(Name::Service),
         archive::FAILED_SEGMENT_SKIPPED => shape.store_faults.contains(&StoreFault::Outage) && !shape.damages_archive(),
-        archive::FOLLOWER_HOLDS_NO_LOG => {
-            runs(Name::Archive) && shape.store_faults.is_empty() && shape.log_entries_max == 300
-        }
+        archive::PRUNED_WITHIN_WINDOW => runs(Name::Archive),
         archive::UNREAD_SNAPSHOT_TRUSTED => shape.damages_archive(),
         archive::RESTORE_OVERSHOOTS => runs(Name::Archive) && shape.has_exact_clocks(),
         _ => true,

@@ -8,8 +8,8 @@ coracle::storage::internal::simulator::declare_probes! {
 
     /// A leader goes on to the next segment after an upload has failed.
     FAILED_SEGMENT_SKIPPED: Bug;
-    /// A follower keeps no log for the case that it becomes the leader.
-    FOLLOWER_HOLDS_NO_LOG: Bug;
+    /// A leader prunes up to a snapshot that is still within the window.
+    PRUNED_WITHIN_WINDOW: Bug;
     /// A leader deletes the objects before a snapshot that it has not read back.
     UNREAD_SNAPSHOT_TRUSTED: Bug;
     /// A restore to a time includes the writes up to the next note.

@@ -80,8 +80,10 @@ impl S3Builder {
         if let Some(credential) = self.static_credential()? {
             options = options.with_credentials(Arc::new(StaticCredentialProvider::new(credential)));
         }
+        let mut place = self.url.clone();
         if let Some(endpoint) = self.get(Key::S3Endpoint).or_else(|| self.get(Key::Endpoint)) {
             let endpoint = parse_endpoint(&endpoint)?;
+            place += &format!(" at {}", endpoint.origin().ascii_serialization());
             options = options.with_allow_http(endpoint.scheme() == "http").with_config(Key::S3Endpoint, endpoint);
         }
         let region = self.get(Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
@@ -94,7 +96,7 @@ impl S3Builder {
             .with_config(Key::Client(ClientConfigKey::Timeout), "1h")
             .with_retry(RetryConfig { max_retries: 3, retry_timeout: TIMEOUT / 2, ..RetryConfig::default() });
         let bucket = options.build().map_err(|error| invalid(format!("invalid S3 options: {error}")))?;
-        Ok(S3 { url: self.url, bucket, root, requests: Arc::new(RequestThread::start()?) })
+        Ok(S3 { place, bucket, root, requests: Arc::new(RequestThread::start()?) })
     }
 
     fn get(&self, key: Key) -> Option<String> {

@@ -37,7 +37,8 @@ const REASON_CHARS_MAX: usize = 200;
 /// ```
 #[derive(Clone)]
 pub struct S3 {
-    url: String,
+    /// The URL and the endpoint, for errors.
+    place: String,
     bucket: AmazonS3,
     root: Path,
     requests: Arc<RequestThread>,
@@ -58,7 +59,7 @@ impl S3 {
         let (sender, result) = mpsc::channel();
         self.requests.handle.spawn(async move { sender.send(request.await) });
         let result = result.recv().unwrap_or_else(|_| Err(io::Error::other("the S3 client has failed")));
-        result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.url)))
+        result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.place)))
     }
 }
 
@@ -110,7 +111,7 @@ impl ObjectStore for S3 {
 
 impl fmt::Debug for S3 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3").field("url", &self.url).finish_non_exhaustive()
+        f.debug_struct("S3").field("place", &self.place).finish_non_exhaustive()
     }
 }
 

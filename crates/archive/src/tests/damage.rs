@@ -78,6 +78,22 @@ async fn verification_finds_that_a_later_leaders_first_segment_is_missing() {
     assert!(error.to_string().ends_with("are missing"), "{error}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn verification_finds_that_all_of_one_leaders_segments_are_missing() {
+    let bucket = Bucket::default();
+    let store = memory_store();
+    let mut names = Vec::new();
+    for _ in 0..3 {
+        let node = single(&store).archive(bucket.archive()).build().await.unwrap();
+        count(&node, 15).await;
+        node.shutdown().await;
+        names.push(bucket.names(""));
+    }
+    names[1].iter().filter(|name| !names[0].contains(name)).for_each(|name| bucket.delete(name).unwrap());
+    let error = bucket.archive().verify(&std::env::temp_dir()).unwrap_err();
+    assert!(error.to_string().ends_with("are missing"), "{error}");
+}
+
 #[test]
 fn directory_is_never_created_and_ignores_foreign_files() {
     let parent = tempfile::tempdir().unwrap();

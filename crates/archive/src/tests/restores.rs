@@ -167,6 +167,8 @@ async fn idle_cluster_uploads_nothing_and_does_not_keep_its_node_running() {
 async fn busy_leader_uploads_before_its_followers_have_to_compact() {
     let bucket = Bucket::default();
     let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
+    sleep(MINUTE).await;
+    // The first write is uploaded at once, so the next upload is not due for 10 s.
     count(&node, 2).await;
     for _ in 0..51 {
         try_join_all((0..1000).map(|_| node.propose(""))).await.unwrap();

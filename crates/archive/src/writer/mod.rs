@@ -22,7 +22,7 @@ use self::{
     notes::Notes,
     progress::{Progress, Task},
 };
-use crate::{Archive, ArchiveError, catalog::Listed, internal::probes, name::Group, points::to_millis};
+use crate::{Archive, ArchiveError, catalog::Listed, name::Group, points::to_millis};
 
 /// Interval between time notes, and between checks for work.
 const TICK: Duration = Duration::from_secs(1);
@@ -90,9 +90,6 @@ impl Writer {
             // The next leader compares the archive's last entry with its own.
             if let Some(index) = self.notes.lock().index_at(HANDOVER) {
                 self.group.hold.keep_after(index.prev());
-            }
-            if probes::FOLLOWER_HOLDS_NO_LOG.is_on() {
-                self.group.hold.keep_after(status.last_index);
             }
             self.notes.lock().forget(status.base_index);
             sleep(TICK).await;

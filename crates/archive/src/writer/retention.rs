@@ -44,7 +44,9 @@ impl Leader<'_> {
                 self.writer.blocking(move |archive| archive.check_and_prune(run, position)).await
             };
             match self.retry(Task::Retention, check).await {
-                Finding::Changed => return,
+                Finding::Changed => {
+                    return tracing::warn!("the archive has lost objects, or another cluster has written to it");
+                }
                 finding => self.progress.lock().has_rival = matches!(finding, Finding::Rival),
             }
             sleep(limit(INTERVAL, TICK)).await;
@@ -85,8 +87,9 @@ impl Archive {
         // Both clocks must agree, so that a jump in either one deletes nothing.
         let is_old = |base: &&Base| {
             let noted = history.time_after(base.index).map(from_millis);
-            self.has_expired(base.modified, history.modified())
-                && noted.is_some_and(|time| self.has_expired(time, (self.clock)()))
+            let has_expired = self.has_expired(base.modified, history.modified())
+                && noted.is_some_and(|time| self.has_expired(time, (self.clock)()));
+            has_expired || probes::PRUNED_WITHIN_WINDOW.is_on()
         };
         for base in history.bases_in(history.start()..=history.end()).rev().skip(1).filter(is_old) {
             let names = objects.iter().map(|object| object.name);

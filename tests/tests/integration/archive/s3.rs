@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::ErrorKind,
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering},
@@ -17,12 +18,14 @@ use coracle::{
 };
 use coracle_archive::{Archive, Keys, ObjectStore, Point, S3, Until};
 use coracle_tests::{
+    binary::binary,
     cli::shell,
     cluster::Cluster,
     ledger::Ledger,
+    process::Process,
     proxy::Proxy,
     s3::{ARCHIVE, KEY_ID, S3Server, SECRET_KEY},
-    wait::{until, wait_until},
+    wait::{TIMEOUT, until, wait_until},
 };
 use serde::{Deserialize, Serialize};
 
@@ -111,6 +114,17 @@ async fn c40_keys_are_restored_from_s3_after_leader_kills_an_outage_and_the_loss
             nodes[0].peers.clear();
         })
     };
+    link.hold_requests(".part");
+    fs::create_dir(folder.path().join("tmp")).unwrap();
+    let mut command = Command::new(binary());
+    command.args(format!("{restore} --archive-key right.key").split(' ')).current_dir(folder.path());
+    let interrupted = Process::start(command.envs(variables).env("TMPDIR", "tmp"), &folder.path().join("log")).unwrap();
+    wait_until("the replay has begun", || link.has_held());
+    interrupted.signal("TERM").unwrap();
+    assert_eq!(interrupted.wait_for_exit(TIMEOUT).and_then(|status| status.code()), Some(75));
+    assert_eq!(fs::read_dir(folder.path().join("tmp")).unwrap().count(), 0);
+    link.release();
+
     acknowledged.check_cluster(&restored(&before)).await;
     assert_eq!(restored("latest").cli(&["scan"]).expect(0).stdout, "");
 }

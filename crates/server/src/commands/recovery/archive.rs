@@ -1,9 +1,6 @@
 //! `coracle archive`, and the archive as a source for `coracle restore`.
 
-use std::{
-    env,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
@@ -11,6 +8,7 @@ use coracle_archive::{
     Archive, ArchiveError, Directory, Keys, Point, Replay, Replayed, Timeline, TimelineId, Until, Verified,
 };
 use serde_json::{Value as Json, json};
+use tempfile::TempDir;
 
 use super::{Summary, blocking};
 use crate::common::{
@@ -18,11 +16,12 @@ use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
     out, parse,
+    shutdown::ShutdownRequest,
 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ArchiveCommand {
-    /// List the times and revisions that can be restored
+    /// List the archived times and revisions
     List(ArchiveArgs),
     /// Check every object, and replay the log
     ///
@@ -52,12 +51,26 @@ pub(crate) struct ArchiveArgs {
 pub(crate) struct PointArgs {
     /// Restore an archive as of this UTC time, such as 2027-01-02T09:30:00Z, as of a revision, or as of "latest"
     #[arg(long, value_name = "TIME", value_parser = parse::until)]
-    until: Option<Until>,
+    pub(super) until: Option<Until>,
     /// With --until: the timeline to restore, if `coracle archive list` shows several
     #[arg(long, value_name = "ID", requires = "until")]
     timeline: Option<TimelineId>,
     #[command(flatten)]
     access: ArchiveAccess,
+    /// The directory for a replay's temporary data.
+    #[arg(skip)]
+    pub(super) scratch: PathBuf,
+}
+
+/// Runs `work` with a temporary directory that is deleted even after a signal, because it holds decrypted data.
+pub(super) async fn with_scratch<T>(work: impl AsyncFnOnce(PathBuf) -> Outcome<T>) -> Outcome<T> {
+    let mut signals = ShutdownRequest::watch(false)?;
+    let scratch = TempDir::with_prefix("coracle-replay-")
+        .map_err(|error| Failure::io("could not create a directory in TMPDIR", &error))?;
+    tokio::select! {
+        outcome = work(scratch.path().to_owned()) => outcome,
+        signal = signals.wait() => Err(Failure::new(Code::Unknown, format!("interrupted by {signal}"))),
+    }
 }
 
 /// Returns whether a source is an archive rather than a backup or a node's data.
@@ -90,19 +103,21 @@ impl PointArgs {
         }
         let archive = self.access.open(place)?;
         let timeline = self.timeline.or_else(|| default_timeline(&archive));
-        let replayed = timeline.into_iter().fold(archive.replay(until), Replay::timeline).key_values()?;
+        let replayed =
+            timeline.into_iter().fold(archive.replay(until).scratch(&self.scratch), Replay::timeline).key_values()?;
         out::message(format_args!("replayed the archive up to {}", replayed.point()));
         Ok(Some(replayed))
     }
 }
 
 pub(crate) async fn archive(cluster: &ClusterArgs, command: ArchiveCommand) -> Outcome {
-    let (json, text) = blocking(move || match command {
-        ArchiveCommand::List(args) => list(&args.access.open(&args.archive)?),
-        ArchiveCommand::Verify(args) => verify(&args.access.open(&args.archive)?),
+    let (json, text) = match command {
+        ArchiveCommand::List(args) => blocking(move || list(&args.access.open(&args.archive)?)).await,
+        ArchiveCommand::Verify(args) => {
+            with_scratch(|scratch: PathBuf| blocking(move || verify(&args.access.open(&args.archive)?, &scratch))).await
+        }
         ArchiveCommand::Keygen { file } => keygen(&file),
-    })
-    .await?;
+    }?;
     out::result(cluster, json, text)
 }
 
@@ -122,8 +137,8 @@ fn list(archive: &Archive) -> Outcome<Summary> {
     Ok((json, Vec::from_iter(timelines.iter().map(describe)).join("\n")))
 }
 
-fn verify(archive: &Archive) -> Outcome<Summary> {
-    let verified = archive.verify(&env::temp_dir())?;
+fn verify(archive: &Archive, scratch: &Path) -> Outcome<Summary> {
+    let verified = archive.verify(scratch)?;
     let timelines = || verified.iter().map(|it| &it.timeline);
     let is_restorable = |one: &Timeline| {
         timelines().any(|other| (other.cluster, other.group) == (one.cluster, one.group) && !other.ranges.is_empty())
@@ -181,6 +196,8 @@ impl From<ArchiveError> for Failure {
             ArchiveError::NotFound { .. } => Failure::new(Code::NotFound, text),
             ArchiveError::Ambiguous { .. } => Failure::new(Code::Usage, text)
                 .hint("Run `coracle archive list` to compare them, and pass one to --timeline."),
+            ArchiveError::Unreachable { target: Until::Latest, .. } => Failure::new(Code::NotFound, text)
+                .hint("The last writes have no snapshot yet, or objects are missing. Run `coracle archive verify`."),
             ArchiveError::Unreachable { .. } => Failure::new(Code::NotFound, text)
                 .hint("Pass a time or a revision in that range to --until. If nothing was written since, use `--until latest`."),
             ArchiveError::UnknownTime { .. } => {

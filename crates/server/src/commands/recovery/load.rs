@@ -103,7 +103,8 @@ pub(super) async fn load(
 /// Writes the state at a point in an archive to a temporary backup file. Returns `None` for any other source.
 fn save_replayed(archive: &str, point: &PointArgs) -> Outcome<Option<NamedTempFile>> {
     let Some(mut replayed) = point.replay_keys(archive)? else { return Ok(None) };
-    let saved = NamedTempFile::new().and_then(|mut file| io::copy(&mut replayed, &mut file).map(|_| file));
+    let saved =
+        NamedTempFile::new_in(&point.scratch).and_then(|mut file| io::copy(&mut replayed, &mut file).map(|_| file));
     saved.map(Some).map_err(|error| {
         Failure::io("could not save the replayed keys", &error).hint("Set TMPDIR to a directory with more free space.")
     })

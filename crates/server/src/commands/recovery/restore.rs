@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     LossArgs, RevisionArgs, Summary,
-    archive::PointArgs,
+    archive::{PointArgs, with_scratch},
     as_json, blocking, describe,
     load::{self, Selection},
     source::{Source, unreadable},
@@ -75,7 +75,18 @@ pub(crate) struct RestoreArgs {
     pub(crate) loss: LossArgs,
 }
 
-pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome {
+pub(crate) async fn restore(cluster: &ClusterArgs, mut args: RestoreArgs) -> Outcome {
+    if args.point.until.is_none() {
+        return create_or_load(cluster, args).await;
+    }
+    with_scratch(async |scratch| {
+        args.point.scratch = scratch;
+        create_or_load(cluster, args).await
+    })
+    .await
+}
+
+async fn create_or_load(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome {
     let RestoreArgs { backup, storage, cluster: name, start: revision, prefix, only, overwrite, point, loss } = args;
     if prefix.is_some() || only.is_some() {
         let selection = Selection { overwrites: overwrite || only.is_none(), prefix: prefix.unwrap_or_default(), only };
