@@ -66,8 +66,8 @@ fn is_explained(shape: &Shape, kind: &str) -> bool {
     .any(|(explained, applies)| applies && explained.as_str() == kind)
 }
 
-/// Returns whether a problem is about a second timeline, which stays until an operator deletes it. The `archive` workload
-/// checks whether there may be one.
+/// Returns whether a problem is about a second timeline, which stays until an operator deletes it. The `archive`
+/// workload checks whether there may be one.
 fn is_rival(problem: &Problem) -> bool {
     problem.kind == ProblemKind::Archive.as_str() && problem.cause.contains("another recent timeline")
 }
