@@ -18,7 +18,8 @@ fn lead(node: Node, starts: Starts) -> JoinHandle<Result<(), StopReason>> {
             let counter = counter.clone();
             let starts = starts.clone();
             async move {
-                let total = counter.query(()).await.unwrap();
+                // At the end, a node is stopped right after it has taken over.
+                let Ok(total) = counter.query(()).await else { return pending().await };
                 let running = Arc::new(());
                 starts.lock().push((token, total, Arc::downgrade(&running)));
                 pending::<()>().await;
