@@ -1,5 +1,5 @@
 //! The deserializer for [`Encoding::Lossless`](super::Encoding::Lossless). It walks options and containers, and leaves
-//! all scalars to `rmp-serde`.
+//! all scalars but short strings to `rmp-serde`.
 
 use std::any::type_name;
 
@@ -12,7 +12,7 @@ use serde::{
 
 use super::{
     Decoded, Encoding, Ignored,
-    token::{MARK, NIL, Token, take_value},
+    token::{MARK, NIL, Token, take_short_str, take_value},
 };
 
 type Result<T> = std::result::Result<T, Error>;
@@ -197,6 +197,7 @@ impl<'de> Decoder<'de> {
     }
 
     /// Skips the marks before a `nil` if they are ignored for `visitor`.
+    #[inline]
     fn skip_marks(&mut self, visitor: &'static str) {
         if self.bytes.first() == Some(&MARK) && self.unmarked.contains(&visitor) {
             self.bytes = &self.bytes[self.bytes.iter().take_while(|byte| **byte == MARK).count()..];
@@ -223,6 +224,9 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if let Some(text) = take_short_str(&mut self.bytes) {
+            return visitor.visit_borrowed_str(text);
+        }
         self.skip_marks(BUFFERED);
         match self.token()? {
             token @ Token::Scalar(scalar) if is_binary(token) => {

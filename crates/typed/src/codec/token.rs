@@ -1,7 +1,5 @@
 //! Splits an encoded value into tokens, without interpreting its scalars.
 
-use bytes::Buf;
-
 pub(crate) const NIL: u8 = 0xc0;
 /// The one byte that MessagePack leaves unused. Before `nil` or itself, it means `Some`.
 pub(crate) const MARK: u8 = 0xc1;
@@ -22,32 +20,40 @@ impl<'a> Token<'a> {
     #[inline]
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Token<'a>> {
         let whole = *bytes;
-        let marker = bytes.try_get_u8().ok()?;
-        let mut length = |width: usize| match width {
-            1 => bytes.try_get_u8().ok().map(u64::from),
-            2 => bytes.try_get_u16().ok().map(u64::from),
-            _ => bytes.try_get_u32().ok().map(u64::from),
+        let (&marker, rest) = whole.split_first()?;
+        // Returns a length field that follows the marker, and the size of both.
+        let length = |width: usize| {
+            let length = rest.get(..width)?.iter().fold(0, |length, byte| length << 8 | u32::from(*byte));
+            Some((length, 1 + width))
         };
-        let skipped = match marker {
-            MARK => return Some(Token::Mark),
-            0x80..=0x8f => return Some(Token::Map(u32::from(marker & 0x0f))),
-            0x90..=0x9f => return Some(Token::Array(u32::from(marker & 0x0f))),
-            0xdc..=0xdd => return Some(Token::Array(length(2 << (marker - 0xdc))? as u32)),
-            0xde..=0xdf => return Some(Token::Map(length(2 << (marker - 0xde))? as u32)),
-            0x00..=0x7f | NIL | 0xc2..=0xc3 | 0xe0..=0xff => 0,
+        let size_with = |width| length(width).and_then(|(length, head)| head.checked_add(length as usize));
+        let size = match marker {
+            0x00..=0x7f | NIL | 0xc2..=0xc3 | 0xe0..=0xff => 1,
             // Strings and binary data, then extensions, which have a type byte.
-            0xa0..=0xbf => u64::from(marker & 0x1f),
-            0xd9..=0xdb => length(1 << (marker - 0xd9))?,
-            0xc4..=0xc6 => length(1 << (marker - 0xc4))?,
-            0xc7..=0xc9 => length(1 << (marker - 0xc7))? + 1,
-            0xd4..=0xd8 => (1 << (marker - 0xd4)) + 1,
+            0xa0..=0xbf => 1 + usize::from(marker & 0x1f),
+            0xd9..=0xdb => size_with(1 << (marker - 0xd9))?,
+            0xc4..=0xc6 => size_with(1 << (marker - 0xc4))?,
+            0xc7..=0xc9 => size_with(1 << (marker - 0xc7))?.checked_add(1)?,
+            0xd4..=0xd8 => 2 + (1 << (marker - 0xd4)),
             // Floats, unsigned and signed integers.
-            0xca..=0xcb => 4 << (marker - 0xca),
-            0xcc..=0xcf => 1 << (marker - 0xcc),
-            0xd0..=0xd3 => 1 << (marker - 0xd0),
+            0xca..=0xcb => 1 + (4 << (marker - 0xca)),
+            0xcc..=0xcf => 1 + (1 << (marker - 0xcc)),
+            0xd0..=0xd3 => 1 + (1 << (marker - 0xd0)),
+            MARK | 0x80..=0x9f | 0xdc..=0xdf => {
+                let (token, size) = match marker {
+                    MARK => (Token::Mark, 1),
+                    0x80..=0x8f => (Token::Map(u32::from(marker & 0x0f)), 1),
+                    0x90..=0x9f => (Token::Array(u32::from(marker & 0x0f)), 1),
+                    0xdc..=0xdd => length(2 << (marker - 0xdc)).map(|(len, size)| (Token::Array(len), size))?,
+                    _ => length(2 << (marker - 0xde)).map(|(len, size)| (Token::Map(len), size))?,
+                };
+                *bytes = &whole[size..];
+                return Some(token);
+            }
         };
-        *bytes = bytes.get(usize::try_from(skipped).ok()?..)?;
-        Some(Token::Scalar(&whole[..whole.len() - bytes.len()]))
+        let (scalar, rest) = whole.split_at_checked(size)?;
+        *bytes = rest;
+        Some(Token::Scalar(scalar))
     }
 
     /// Returns the number of child values that follow the token.
@@ -70,4 +76,12 @@ pub(crate) fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
         left = (left - 1).saturating_add(Token::take(bytes)?.children());
     }
     Some(&whole[..whole.len() - bytes.len()])
+}
+
+/// Consumes the next value if it is a valid string of up to 31 bytes, as most field and variant names are.
+#[inline]
+pub(crate) fn take_short_str<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
+    let [marker @ 0xa0..=0xbf, rest @ ..] = *bytes else { return None };
+    let (text, rest) = rest.split_at_checked(usize::from(marker & 0x1f))?;
+    str::from_utf8(text).ok().inspect(|_| *bytes = rest)
 }
