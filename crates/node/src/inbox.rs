@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     mem,
+    sync::atomic::{AtomicUsize, Ordering},
     task::{Context, Poll, Waker},
 };
 
@@ -119,11 +120,14 @@ struct State {
 pub(crate) struct Inbox {
     state: Mutex<State>,
     limits: InboxLimits,
+    /// Number of callers that were sent an outcome, and have not run yet. Until they have, requests do not wake the
+    /// event loop, which would otherwise take the first ones alone.
+    awaited_callers: AtomicUsize,
 }
 
 impl Inbox {
     pub(crate) fn new(limits: InboxLimits) -> Inbox {
-        Inbox { state: Mutex::default(), limits }
+        Inbox { state: Mutex::default(), limits, awaited_callers: AtomicUsize::new(0) }
     }
 
     /// Wakes the event loop, at most once until it takes the items.
@@ -154,10 +158,45 @@ impl Inbox {
             state.request_bytes = bytes;
             state.items.push(Item::Request(request));
         }
-        Self::wake(state);
+        if self.awaits_callers() {
+            drop(state);
+        } else {
+            Self::wake(state);
+        }
         let Some(reason) = rejection else { return };
         for waiter in rejected {
             waiter.complete(Err(RequestError::Rejected(reason)));
+        }
+    }
+
+    /// Lets requests collect until `count` more callers have run.
+    pub(crate) fn await_callers(&self, count: usize) {
+        self.awaited_callers.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub(crate) fn awaits_callers(&self) -> bool {
+        self.awaited_callers.load(Ordering::Relaxed) > 0
+    }
+
+    /// Records that a caller has its outcome. One that was not awaited only ends the wait early.
+    #[inline]
+    pub(crate) fn note_caller(&self) {
+        if self.awaited_callers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) == Ok(1)
+        {
+            self.wake_for_collected();
+        }
+    }
+
+    pub(crate) fn stop_awaiting_callers(&self) {
+        self.awaited_callers.store(0, Ordering::Relaxed);
+        self.wake_for_collected();
+    }
+
+    /// Requests check the number of callers under the lock, so each is either seen here or wakes the loop itself.
+    fn wake_for_collected(&self) {
+        let state = self.state.lock();
+        if !state.items.is_empty() {
+            Self::wake(state);
         }
     }
 
