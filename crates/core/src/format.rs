@@ -29,10 +29,11 @@ pub enum ClusterFormat {
     /// reads. It also gains a margin above the quota, history that expires without writes, given-up states, the third
     /// collection layout, and smaller expiry steps for long keys.
     V0_1_3 = 15,
-    /// Adds initial states, session owners and the key-value store's record to typed state machines. The key-value
-    /// store gains oversized rows on `sled:` storage, edits of packed collections, permission checks for renamed
-    /// collections, and a limit on the ranking members in a reply.
-    V0_1_4 = 18,
+    /// Adds [light time entries](crate::Entry::light_time). Typed state machines gain initial states, session owners
+    /// and the key-value store's record. The key-value store gains prompt expiry, oversized rows on `sled:` storage,
+    /// edits of packed collections, permission checks for renamed collections, and a limit on the ranking members in a
+    /// reply.
+    V0_1_4 = 19,
 }
 
 impl ClusterFormat {
@@ -47,7 +48,7 @@ impl ClusterFormat {
             3 => Some(ClusterFormat::V0_1_1),
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
-            18 => Some(ClusterFormat::V0_1_4),
+            19 => Some(ClusterFormat::V0_1_4),
             _ => None,
         }
     }

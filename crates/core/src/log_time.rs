@@ -8,17 +8,27 @@ use core::{
 
 use bytes::Bytes;
 
-use crate::{Entry, EntryKind};
+use crate::{ClusterFormat, Entry, EntryKind};
 
 /// Upper bound on how stale the log time can be at a command: less than this elapses between the last time entry and
 /// the command.
 ///
-/// To compute a deadline that never fires early, add both this and the duration to the command's log time.
+/// To compute a deadline that never fires early, add both this and the duration to the command's log time. This holds
+/// in every cluster format, and [`ClusterFormat::time_resolution`] has the tightest bound for each.
 pub const TIME_RESOLUTION: Duration = Duration::from_millis(100);
+
+/// The resolution in a format with [light time entries](Entry::light_time).
+const FINE_RESOLUTION: Duration = Duration::from_millis(5);
+
+/// The byte that follows the time in a light time entry.
+const LIGHT: u8 = 1;
 
 /// First cluster format with time entries. It precedes `ClusterFormat::V0_1_1`, because other drivers of the core may
 /// have chosen this number.
 pub(crate) const TIME_FORMAT: u32 = 2;
+
+/// First cluster format with light time entries.
+pub(crate) const LIGHT_TIME_FORMAT: u32 = ClusterFormat::V0_1_4.number();
 
 /// A group's replicated clock: the total time it has had a leader since it started keeping time. It is identical on all
 /// replicas.
@@ -101,11 +111,37 @@ impl Entry {
         Entry { kind: EntryKind::Noop, data: Bytes::copy_from_slice(&time.0.to_be_bytes()) }
     }
 
-    /// Returns the time if this is a time entry.
+    /// Creates a light time entry, which needs cluster format 19.
+    ///
+    /// A leader writes these between the others, up to 200 times a second. A state machine should handle passed
+    /// deadlines, but leave its background work to the other time entries.
+    pub fn light_time(time: LogTime) -> Entry {
+        Entry { kind: EntryKind::Noop, data: [&time.0.to_be_bytes()[..], &[LIGHT]].concat().into() }
+    }
+
+    /// Returns the time if this is a time entry, light or not.
     pub fn log_time(&self) -> Option<LogTime> {
         let data = (self.kind == EntryKind::Noop).then_some(&self.data[..])?;
-        data.try_into().ok().map(u64::from_be_bytes).map(LogTime)
+        let (time, [] | [LIGHT]) = data.split_first_chunk()? else { return None };
+        Some(LogTime(u64::from_be_bytes(*time)))
     }
+
+    /// Returns whether this is a [light time entry](Entry::light_time).
+    pub fn is_light_time(&self) -> bool {
+        self.kind == EntryKind::Noop && self.data.get(size_of::<u64>()..) == Some(&[LIGHT])
+    }
+}
+
+impl ClusterFormat {
+    /// Returns the bound that replaces [`TIME_RESOLUTION`] for the commands in this format: 5 ms from format 19 on.
+    pub const fn time_resolution(self) -> Duration {
+        resolution_in(self.number())
+    }
+}
+
+/// Returns the time resolution in the format with this number.
+pub(crate) const fn resolution_in(format: u32) -> Duration {
+    if format >= LIGHT_TIME_FORMAT { FINE_RESOLUTION } else { TIME_RESOLUTION }
 }
 
 #[cfg(test)]
@@ -118,6 +154,17 @@ mod tests {
         assert_eq!(Entry::time(time).log_time(), Some(time));
         assert_eq!(Entry::noop().log_time(), None);
         assert_eq!(Entry::command(&b"\0\0\0\0\0\0\0\x01"[..]).log_time(), None);
+    }
+
+    #[test]
+    fn light_time_entry_has_one_more_byte() {
+        let time = LogTime::from_millis(0x0102);
+        let light = Entry::light_time(time);
+        assert_eq!(light.data, [0, 0, 0, 0, 0, 0, 1, 2, 1][..]);
+        assert_eq!((light.log_time(), light.is_light_time()), (Some(time), true));
+        assert!(!Entry::time(time).is_light_time() && !Entry::command(light.data).is_light_time());
+        let unknown = Entry { kind: EntryKind::Noop, data: Bytes::from_static(&[2; 9]) };
+        assert_eq!((unknown.log_time(), unknown.is_light_time()), (None, false));
     }
 
     #[test]

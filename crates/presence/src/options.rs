@@ -6,7 +6,7 @@ use crate::{Error, Result};
 
 /// Maximum length of IDs in bytes.
 const ID_BYTES_MAX: usize = 255;
-/// Minimum and maximum timeout. Databases measure TTLs in steps of 100 ms.
+/// Minimum and maximum timeout. Databases measure TTLs in steps of up to 100 ms.
 const TIMEOUT_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(86_400)];
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 

@@ -16,12 +16,14 @@ pub(crate) struct LogClock {
     started_at: Time,
     /// Last time in the log.
     written: LogTime,
+    /// Last time in an entry that is not [light](coracle_core::Entry::light_time).
+    written_in_full: LogTime,
 }
 
 impl LogClock {
     /// Creates a clock that reads `start` at `now`, or `written`, the last time in the log, if that is later.
     pub(crate) fn new(written: LogTime, start: LogTime, now: Time) -> LogClock {
-        LogClock { start: start.max(written), started_at: now, written }
+        LogClock { start: start.max(written), started_at: now, written, written_in_full: written }
     }
 
     /// Returns the log time at `now`.
@@ -32,25 +34,37 @@ impl LogClock {
     }
 
     /// Records that `time` is now the last time in the log.
-    pub(crate) fn wrote(&mut self, time: LogTime) {
+    pub(crate) fn wrote(&mut self, time: LogTime, is_light: bool) {
         self.written = time;
+        if !is_light {
+            self.written_in_full = time;
+        }
     }
 
     /// Returns whether the last time in the log is too old for a command.
-    pub(crate) fn is_outdated(&self, now: Time) -> bool {
-        now >= self.reaches(self.written.after(TIME_RESOLUTION))
+    pub(crate) fn is_outdated(&self, now: Time, resolution: Duration) -> bool {
+        now >= self.reaches(self.written.after(resolution))
+    }
+
+    /// Returns when the next time entry has to be a full one, so that the state machine's background work goes on.
+    pub(crate) fn full_entry_at(&self) -> Time {
+        self.reaches(self.written_in_full.after(TIME_RESOLUTION))
     }
 
     /// Returns when to write the next time entry, given the state machine's next deadline.
     ///
-    /// That is at least [`TIME_RESOLUTION`] after the last entry, so that many deadlines share one.
-    pub(crate) fn due_at(&self, deadline: LogTime) -> Time {
-        self.reaches(deadline.clamp(self.written.after(TIME_RESOLUTION), self.written.after(CHECKPOINT_INTERVAL)))
+    /// That is at least `resolution` after the last entry, so that many deadlines share one. A deadline that the last
+    /// entry has not ended waits for the next full one.
+    pub(crate) fn due_at(&self, deadline: LogTime, resolution: Duration) -> Time {
+        if deadline <= self.written {
+            return self.full_entry_at();
+        }
+        self.reaches(deadline.clamp(self.written.after(resolution), self.written.after(CHECKPOINT_INTERVAL)))
     }
 
     /// Returns when to write the next time entry if the last one left work: as soon as the time has advanced.
     pub(crate) fn next_tick(&self) -> Time {
-        self.reaches(self.written.after(Duration::from_millis(1)))
+        self.reaches(self.written_in_full.after(Duration::from_millis(1)))
     }
 
     /// Returns the first moment at which the clock reads `time` or later.
@@ -87,28 +101,44 @@ mod tests {
     fn time_is_outdated_before_it_is_older_than_the_resolution() {
         let mut clock = LogClock::new(log(10), log(10), Time(0));
         let resolution = TIME_RESOLUTION.as_nanos() as u64;
-        assert!(!clock.is_outdated(Time(resolution - 1)) && clock.is_outdated(Time(resolution)));
+        assert!(
+            !clock.is_outdated(Time(resolution - 1), TIME_RESOLUTION)
+                && clock.is_outdated(Time(resolution), TIME_RESOLUTION)
+        );
         let now = Time(resolution + MS - 1);
-        clock.wrote(clock.read(now));
-        assert!(!clock.is_outdated(Time(2 * resolution - 1)));
-        assert!(clock.is_outdated(Time(2 * resolution)), "a resolution after `now` is too late");
+        clock.wrote(clock.read(now), false);
+        assert!(!clock.is_outdated(Time(2 * resolution - 1), TIME_RESOLUTION));
+        assert!(clock.is_outdated(Time(2 * resolution), TIME_RESOLUTION), "a resolution after `now` is too late");
     }
 
     #[test]
     fn clock_that_starts_ahead_of_the_log_counts_the_gap() {
         let clock = LogClock::new(log(0), log(20_000), Time(MS));
-        assert!(clock.is_outdated(Time(MS)));
-        assert_eq!(clock.due_at(log(u64::MAX)), Time(10_001 * MS), "the checkpoint is not postponed");
+        assert!(clock.is_outdated(Time(MS), TIME_RESOLUTION));
+        assert_eq!(clock.due_at(log(u64::MAX), TIME_RESOLUTION), Time(10_001 * MS), "the checkpoint is not postponed");
     }
 
     #[test]
     fn deadlines_share_time_entries() {
         let mut clock = LogClock::new(log(0), log(0), Time(0));
         let after = |millis| Time::ZERO.plus(Duration::from_millis(millis));
-        assert_eq!(clock.due_at(log(5000)), after(5000));
-        clock.wrote(log(5000));
-        assert_eq!((clock.due_at(log(5001)), clock.due_at(log(5100))), (after(5100), after(5100)));
-        assert_eq!(clock.due_at(log(5101)), after(5101));
-        assert_eq!(clock.due_at(log(5000)), after(5100), "more to do than fitted into the last entry");
+        assert_eq!(clock.due_at(log(5000), TIME_RESOLUTION), after(5000));
+        clock.wrote(log(5000), false);
+        assert_eq!(
+            (clock.due_at(log(5001), TIME_RESOLUTION), clock.due_at(log(5100), TIME_RESOLUTION)),
+            (after(5100), after(5100))
+        );
+        assert_eq!(clock.due_at(log(5101), TIME_RESOLUTION), after(5101));
+        assert_eq!(clock.due_at(log(5000), TIME_RESOLUTION), after(5100), "more to do than fitted into the last entry");
+    }
+
+    #[test]
+    fn light_entries_do_not_postpone_full_ones() {
+        let mut clock = LogClock::new(log(0), log(0), Time(0));
+        let resolution = Duration::from_millis(5);
+        clock.wrote(log(40), true);
+        assert_eq!(clock.due_at(log(41), resolution), Time(45 * MS));
+        assert_eq!(clock.due_at(log(40), resolution), Time(100 * MS), "more than a light entry does");
+        assert_eq!((clock.full_entry_at(), clock.next_tick()), (Time(100 * MS), Time(MS)));
     }
 }

@@ -13,7 +13,7 @@ pub const KV_KEY_BYTES_MAX: usize = 132 << 10;
 /// Longest key that every built-in store accepts before version 0.1.4. A longer one locks those versions out of a
 /// `sled:` store. This value never changes.
 pub const KV_COMPATIBLE_KEY_BYTES_MAX: usize = 6 << 10;
-/// Longest value that a [`KvStore`] must accept: a transaction's stored reply. Before cluster format 18, a reply with
+/// Longest value that a [`KvStore`] must accept: a transaction's stored reply. Before cluster format 19, a reply with
 /// ranking members can be larger.
 pub const KV_VALUE_BYTES_MAX: usize = 24 << 20;
 

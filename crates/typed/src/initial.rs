@@ -35,7 +35,7 @@ pub(crate) enum Origin {
 pub struct Initial {
     /// Whether the application has asked for a durable initial state.
     pub is_durable: bool,
-    /// `None` before cluster format 18.
+    /// `None` before cluster format 19.
     pub(crate) recorded: Option<Recorded>,
     pub(crate) origin: Origin,
     /// Index of the switch to checked commands, which counts as an unused state's last change.

@@ -203,13 +203,13 @@ fn starting_with(format: u32, first: &str) -> Typed<Diary<1>> {
 }
 
 fn initialize(first: &str) -> Entry {
-    Entry::command(Link::of(&starting_with(18, first)).unwrap().initial_entry().unwrap())
+    Entry::command(Link::of(&starting_with(19, first)).unwrap().initial_entry().unwrap())
 }
 
 #[test]
 fn c20_late_initial_state_changes_nothing_even_after_a_snapshot() {
     for (first, expected) in [(initialize("first"), vec!["first"]), (command(1, 1, 0), vec!["own", "0 v1"])] {
-        let mut machine = starting_with(18, "own");
+        let mut machine = starting_with(19, "own");
         apply(&mut machine, [first]).unwrap();
         for mut machine in [copy::<1>(&mut machine).unwrap(), machine] {
             apply(&mut machine, [initialize("late")]).unwrap();
@@ -219,7 +219,7 @@ fn c20_late_initial_state_changes_nothing_even_after_a_snapshot() {
 }
 
 #[test]
-fn c26_entries_and_rows_of_format_18_do_not_appear_before_it() {
+fn c26_entries_and_rows_of_format_19_do_not_appear_before_it() {
     let mut machine = starting_with(15, "own");
     assert_eq!(Link::of(&machine).unwrap().initial_entry(), None);
     let replies = apply(&mut machine, [initialize("other"), Entry::command(Command::Declare(b"\x90").encode())]);

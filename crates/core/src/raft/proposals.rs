@@ -1,12 +1,14 @@
 //! Proposals: append, commit, and outcome (Raft §5.3, §5.4.2; C21).
 
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use bytes::Bytes;
 
 use super::{Raft, RoleState, leader::Leader, outputs::Dirty};
 use crate::{
-    Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time, log_time::TIME_FORMAT,
+    Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time,
+    log_time::{LIGHT_TIME_FORMAT, TIME_FORMAT, resolution_in},
 };
 
 /// Consecutive proposals with consecutive log positions.
@@ -63,16 +65,31 @@ impl Raft {
     /// Appends a time entry and returns its index. Returns `None` if this node cannot append one right now, or if the
     /// cluster format does not support time entries.
     ///
-    /// `time` must never decrease, and must continue from the last time in the log.
+    /// `time` must never decrease, and must continue from the last time in the log. No command may follow it by
+    /// [`time_resolution`](Raft::time_resolution) or more.
     pub fn append_time(&mut self, now: Time, time: LogTime) -> Option<Index> {
+        self.append_time_entry(now, Entry::time(time), TIME_FORMAT)
+    }
+
+    /// Like [`append_time`](Raft::append_time), but appends a [light time entry](Entry::light_time).
+    pub fn append_light_time(&mut self, now: Time, time: LogTime) -> Option<Index> {
+        self.append_time_entry(now, Entry::light_time(time), LIGHT_TIME_FORMAT)
+    }
+
+    /// Returns the [time resolution](crate::ClusterFormat::time_resolution) for the next command.
+    pub fn time_resolution(&self) -> Duration {
+        resolution_in(self.log.membership().1.format())
+    }
+
+    fn append_time_entry(&mut self, now: Time, entry: Entry, first_format: u32) -> Option<Index> {
         self.now = self.now.max(now);
         let is_ready =
             self.is_leader() && !self.is_transferring() && !self.is_standing_in() && !self.persistence.is_full;
-        if !is_ready || self.log.membership().1.format() < TIME_FORMAT {
+        if !is_ready || self.log.membership().1.format() < first_format {
             return None;
         }
         let index = self.log.last_index().next();
-        if self.log.append(EntryBatch::new(index, self.term, [Entry::time(time)])).is_err() {
+        if self.log.append(EntryBatch::new(index, self.term, [entry])).is_err() {
             unreachable!("a time entry contains no membership");
         }
         self.outputs.dirty = self.outputs.dirty.max(Dirty::Entries);

@@ -31,7 +31,7 @@ async fn expect_one_content(read: impl AsyncFn(&Client) -> pb::RangeResponse) {
     let (cluster, etcd) = Etcd::start().await;
     // The first request waits until history is enabled.
     range(&etcd.client, count()).await.unwrap();
-    let put = |number| Step::put_with(format!("e/{number}"), "", Expiry::After(Duration::from_millis(1)));
+    let put = |number| Step::put_with(format!("e/{number}"), "", Expiry::After(Duration::from_millis(100)));
     let transaction = Transaction { then: (0..8000).map(put).collect(), ..Transaction::default() };
     Level::new(cluster.node(0).kv()).transact(transaction).await.unwrap();
     let mut seen = BTreeSet::new();

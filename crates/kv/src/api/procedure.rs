@@ -272,7 +272,7 @@ pub trait StateReader: Send + Sync {
         false
     }
 
-    /// Returns whether the replica has applied the switch to cluster format 18, which adds [`Effect::Edit`].
+    /// Returns whether the replica has applied the switch to cluster format 19, which adds [`Effect::Edit`].
     fn has_edits(&self) -> bool {
         false
     }
@@ -335,6 +335,11 @@ pub trait StateReader: Send + Sync {
 
     /// Returns an estimate of the current log time, since an idle group rarely writes time entries.
     fn probable_time(&self) -> Duration;
+
+    /// Returns the time that the store adds to each TTL, because log time advances in steps. It only ever shrinks.
+    fn time_resolution(&self) -> Duration {
+        Duration::from_millis(100)
+    }
 
     /// Subscribes to notices, which arrive once their entries are readable. Entries covered by an installed snapshot
     /// produce none.

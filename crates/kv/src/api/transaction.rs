@@ -30,8 +30,8 @@ pub enum Expiry {
     /// The key never expires.
     #[default]
     Never,
-    /// The key expires this long after the write. While the cluster has a leader, it is deleted within about 200 ms of
-    /// that time.
+    /// The key expires this long after the write. While the cluster has a leader, it is deleted within about 10 ms of
+    /// that time, or 200 ms before cluster format 19.
     After(Duration),
     /// The key is deleted when the lease expires or is revoked.
     Lease(LeaseId),

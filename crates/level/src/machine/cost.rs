@@ -50,7 +50,8 @@ impl Estimate<'_> {
         self.remaining.checked_sub(update_bytes / REQUEST_BYTES)?;
         entries().try_for_each(|entry| match entry.kind {
             EntryKind::Command => self.command(bare_command(&entry.data)),
-            _ => entry.log_time().map_or(Some(()), |time| self.expiry(time)),
+            _ if entry.is_light_time() => self.light_time(entry.log_time()?),
+            _ => entry.log_time().map_or(Some(()), |time| self.time(time)),
         })
     }
 
@@ -196,7 +197,7 @@ impl Estimate<'_> {
     }
 
     /// Charges for the keys and leases that expire at `time`, and for garbage collection.
-    fn expiry(&mut self, time: LogTime) -> Option<()> {
+    fn time(&mut self, time: LogTime) -> Option<()> {
         if self.machine.is_counting() || !self.machine.garbage.is_empty() || !self.machine.past.hidden.is_empty() {
             return None;
         }
@@ -204,6 +205,14 @@ impl Estimate<'_> {
         if self.machine.format >= V0_1_2 && self.remaining < BUDGET {
             self.charge(garbage::STEP as usize)?;
         }
+        self.expiry(time)
+    }
+
+    fn light_time(&mut self, time: LogTime) -> Option<()> {
+        if self.machine.expiry.has_light_work(time) { self.expiry(time) } else { Some(()) }
+    }
+
+    fn expiry(&mut self, time: LogTime) -> Option<()> {
         let expiry = &self.machine.expiry;
         let time = time.max(expiry.time());
         if expiry.next_deadline().is_none_or(|next| next > time) {

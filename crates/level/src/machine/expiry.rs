@@ -11,13 +11,16 @@
 //!
 //! From format 9 on, a time entry deletes only a few keys, so that commands never wait long. If more are due, they form
 //! a backlog: the leader writes time entries back to back, and due keys read as absent until they are deleted.
+//!
+//! From format 19 on, light time entries come between the others. They only expire keys, leases and pins, and
+//! leave a backlog to the others.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
     ClusterFormat::{self, V0_1_2, V0_1_3},
-    Index, LogTime, TIME_RESOLUTION,
+    Index, LogTime,
 };
 use coracle_storage::{KvStore, Page, Result, ScanRange, internal::simulator::limit};
 use tokio::time::Instant;
@@ -108,19 +111,21 @@ pub(super) struct Expiry {
     /// The cost of the expiring keys added since the last time entry, if that entry left due keys or leases behind. The
     /// next time entry deletes that much more, so clients cannot add keys faster than they are deleted.
     backlog: Option<u64>,
-    /// Whether cluster format 9 is active.
-    is_unlimited: bool,
-    /// Whether a key's cost depends on its length, as it does from format 15 on.
-    weighs_keys: bool,
+    format: ClusterFormat,
     /// The summary as last written to the store.
     written: Option<Summary>,
     pub(super) leases: Leases,
 }
 
 impl Expiry {
+    /// Returns whether any number of keys may expire, as from format 9 on.
+    fn is_unlimited(&self) -> bool {
+        self.format >= V0_1_2
+    }
+
     /// Returns the summary, or `None` if the state has no row for it.
     fn summary(&self) -> Option<Summary> {
-        let has_row = self.is_unlimited && (self.keys > 0 || self.backlog.is_some());
+        let has_row = self.is_unlimited() && (self.keys > 0 || self.backlog.is_some());
         has_row.then_some(Summary { keys: self.keys as u64, backlog: self.backlog })
     }
 
@@ -130,20 +135,28 @@ impl Expiry {
 
     /// Returns the deadline for a TTL that starts at the current entry.
     pub(super) fn deadline(&self, ttl: Duration) -> LogTime {
-        self.time.after(ttl.saturating_add(TIME_RESOLUTION))
+        self.time.after(ttl.saturating_add(self.format.time_resolution()))
     }
 
     /// Estimates the current log time for reads, since an idle group rarely writes time entries.
     pub(super) fn probable_time(&self) -> LogTime {
         let elapsed = || self.applied_at.map(|at| at.elapsed()).unwrap_or_default();
         let passed = self.current.map_or_else(elapsed, |current| current.since(self.time));
-        let intervals = passed.as_millis() / TIME_RESOLUTION.as_millis();
-        self.time.after(TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX)))
+        self.time.after(whole_steps(passed, self.format.time_resolution()))
     }
 
     /// Returns a lower bound on the next key or lease expiry.
     pub(super) fn next_deadline(&self) -> Option<LogTime> {
         self.next_key.iter().map(|(deadline, _)| *deadline).chain(self.leases.next_deadline()).min()
+    }
+
+    fn is_any_due(&self) -> bool {
+        self.next_deadline().is_some_and(|next| next <= self.time)
+    }
+
+    /// Returns whether a light time entry looks for due keys and leases.
+    pub(super) fn has_light_work(&self, time: LogTime) -> bool {
+        self.backlog.is_none() && self.next_deadline().is_some_and(|next| next <= time)
     }
 
     /// Returns the time up to which keys have expired, if some of them may not be deleted yet.
@@ -214,7 +227,7 @@ impl Expiry {
         if added == 0 {
             return Ok(());
         }
-        if !self.is_unlimited {
+        if !self.is_unlimited() {
             let total = self.keys.saturating_add(added).saturating_sub(removed);
             within("expiring_keys_max", EXPIRING_KEYS_MAX, total)?;
         }
@@ -226,7 +239,7 @@ impl Expiry {
 
     /// Returns a key's cost against a time entry's budget.
     fn key_cost(&self, key: &[u8]) -> usize {
-        if self.weighs_keys { (key.len() / KEY_UNIT_BYTES).max(1) } else { 1 }
+        if self.format >= V0_1_3 { (key.len() / KEY_UNIT_BYTES).max(1) } else { 1 }
     }
 
     /// Replaces a key's expiry.
@@ -282,7 +295,7 @@ impl Expiry {
                 break;
             }
             // A lease's keys should disappear together, so only very large leases are split.
-            let max = if self.is_unlimited { EXPIRED_MAX } else { room };
+            let max = if self.is_unlimited() { EXPIRED_MAX } else { room };
             // No key can be attached to an expired lease, so none can precede the keys already deleted.
             let first = self.ending_lease.take().filter(|(ending, _)| *ending == id).unwrap_or_default().1;
             let mut cost = 0;
@@ -328,8 +341,7 @@ impl Table for Expiry {
             next_key: first.first().map(|(row, _)| position(row)).transpose()?,
             ending_lease: None,
             backlog: written.and_then(|summary| summary.backlog),
-            is_unlimited,
-            weighs_keys: format >= V0_1_3,
+            format,
             written,
             leases,
         };
@@ -344,8 +356,7 @@ impl Table for Expiry {
     }
 
     fn set_format(&mut self, format: ClusterFormat, batch: &mut Batch) {
-        self.weighs_keys = format >= V0_1_3;
-        if format >= V0_1_2 && !std::mem::replace(&mut self.is_unlimited, true) {
+        if std::mem::replace(&mut self.format, format) < V0_1_2 && self.is_unlimited() {
             self.leases.store_keys(batch);
         }
     }
@@ -369,6 +380,12 @@ impl Table for Expiry {
             _ => return Ok(None),
         }))
     }
+}
+
+/// Rounds down to a multiple of the time resolution, so that a new key reports its full TTL.
+pub(super) fn whole_steps(passed: Duration, resolution: Duration) -> Duration {
+    let millis = passed.as_millis() - passed.as_millis() % resolution.as_millis();
+    Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
 /// Counts the expiring keys in total and for each lease. Only formats that limit their number need this.
@@ -428,11 +445,8 @@ pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
 impl LevelMachine {
     /// Applies the time entry at `index`: deletes expired keys, leases and pins, and collects garbage and hidden rows.
     pub(super) fn apply_time(&mut self, index: u64, time: LogTime) -> Result<()> {
-        self.expiry.time = self.expiry.time.max(time);
-        self.expiry.applied_at = Some(Instant::now());
-        let time = self.expiry.time;
-        let is_any_due = self.expiry.next_deadline().is_some_and(|next| next <= time);
-        self.meter.start(false);
+        let time = self.advance_time(time);
+        let is_any_due = self.expiry.is_any_due();
         if is_any_due || self.is_counting() || !self.garbage.is_empty() || !self.past.hidden.is_empty() {
             // The expiry index is read from the store, so all earlier entries must be written first.
             self.write_pending()?;
@@ -451,21 +465,48 @@ impl LevelMachine {
         if self.format >= V0_1_3 {
             self.past.expire_history(index, time, &mut self.batch);
         }
+        self.note_backlog();
+        self.write_time(index, time)
+    }
+
+    /// Applies the light time entry at `index`.
+    pub(super) fn apply_light_time(&mut self, index: u64, time: LogTime) -> Result<()> {
+        let time = self.advance_time(time);
+        let has_work = self.expiry.has_light_work(time);
+        if has_work {
+            self.write_pending()?;
+        }
+        self.past.pins.end_expired(time, &mut self.batch);
+        if has_work {
+            self.expire(index)?;
+            self.note_backlog();
+        }
+        self.write_time(index, time)
+    }
+
+    /// Begins a time entry, and returns the new log time.
+    fn advance_time(&mut self, time: LogTime) -> LogTime {
+        self.expiry.time = self.expiry.time.max(time);
+        self.expiry.applied_at = Some(Instant::now());
+        self.meter.start(false);
+        self.expiry.time
+    }
+
+    fn note_backlog(&mut self) {
         // After `expire`, the next deadline is exact if it has passed, so all replicas agree.
-        let is_behind = self.expiry.is_unlimited && self.expiry.next_deadline().is_some_and(|next| next <= time);
+        let is_behind = self.expiry.is_unlimited() && self.expiry.is_any_due();
         self.expiry.backlog = is_behind.then_some(0);
         self.expiry.write(&mut self.batch);
-        self.write_time(index, time)
     }
 
     fn expire(&mut self, index: u64) -> Result<()> {
         let expiry = &mut self.expiry;
         let catch_up = expiry.backlog.unwrap_or(0).min(CATCH_UP_MAX) as usize;
-        let max = if expiry.is_unlimited { limit(EXPIRED_STEP, 1) + catch_up } else { EXPIRED_MAX };
+        let max = if expiry.is_unlimited() { limit(EXPIRED_STEP, 1) + catch_up } else { EXPIRED_MAX };
         let due = expiry.take_due_rows(&*self.kv, max)?;
         let mut leased = Vec::new();
         // A separate budget keeps leases, and the locks attached to them, from waiting behind a key backlog.
-        let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - due.len() };
+        let room = if expiry.is_unlimited() { EXPIRED_STEP } else { EXPIRED_MAX - due.len() };
         let ended = expiry.take_due_leases(&*self.kv, room, &mut leased)?;
         let mut transaction = Transaction::new(self.values(), Revision(index), None);
         let mut left = None;

@@ -63,7 +63,7 @@ pub(super) fn check<'a>(
             if format < ClusterFormat::V0_1_4
                 && effects.writes.iter().any(|(_, it)| matches!(it, Effect::Edit(..))) =>
         {
-            "editing a value requires cluster format 18"
+            "editing a value requires cluster format 19"
         }
         _ => return request,
     };

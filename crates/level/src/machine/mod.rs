@@ -343,12 +343,12 @@ impl StateMachine for LevelMachine {
                 match entry.kind {
                     EntryKind::Command => replies.push(self.execute(index.0, &entry.data)?),
                     EntryKind::Membership => self.apply_membership(index, &entry.data)?,
-                    EntryKind::Noop => {
-                        // Older versions ignore the time, so it counts only where the format allows it.
-                        if let Some(time) = entry.log_time().filter(|_| self.format >= V0_1_1) {
-                            self.apply_time(index.0, time)?;
-                        }
-                    }
+                    // Older versions ignore the time, so it counts only where the format allows it.
+                    EntryKind::Noop => match entry.log_time().filter(|_| self.format >= V0_1_1) {
+                        Some(time) if entry.is_light_time() => self.apply_light_time(index.0, time)?,
+                        Some(time) => self.apply_time(index.0, time)?,
+                        None => {}
+                    },
                 }
                 self.applied = index;
                 self.past.changes.end_entry((entry_batch.last().0 - index.0) as usize);

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{
     ClusterFormat::{V0_1_2, V0_1_3, V0_1_4},
-    LogTime, TIME_RESOLUTION,
+    LogTime,
 };
 use coracle_storage::{KvStore, ScanRange, StorageError};
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ use tokio::{sync::broadcast, time::Instant};
 use super::{
     LevelMachine, UserFeed,
     collections::SPACES_MAX,
+    expiry::whole_steps,
     head::ValueHead,
     layout,
     past::{hidden::Clears, pins::Pins},
@@ -50,7 +51,7 @@ pub struct ProcedureFeed {
     is_supported: AtomicBool,
     /// Whether the cluster format is at least 15.
     is_v0_1_3: AtomicBool,
-    has_edits: AtomicBool,
+    is_v0_1_4: AtomicBool,
     has_history: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
@@ -122,7 +123,7 @@ impl StateReader for ProcedureFeed {
     }
 
     fn has_edits(&self) -> bool {
-        self.has_edits.load(Ordering::Acquire)
+        self.is_v0_1_4.load(Ordering::Acquire)
     }
 
     fn has_history(&self) -> bool {
@@ -189,8 +190,11 @@ impl StateReader for ProcedureFeed {
 
     fn probable_time(&self) -> Duration {
         let Totals { time, reading: (reading, read_at), .. } = *self.totals.lock();
-        let intervals = (reading.since(time) + read_at.elapsed()).as_millis() / TIME_RESOLUTION.as_millis();
-        time.since(LogTime::ZERO) + TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
+        time.since(LogTime::ZERO) + whole_steps(reading.since(time) + read_at.elapsed(), self.time_resolution())
+    }
+
+    fn time_resolution(&self) -> Duration {
+        if self.is_v0_1_4.load(Ordering::Acquire) { V0_1_4 } else { V0_1_3 }.time_resolution()
     }
 
     fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>> {
@@ -248,7 +252,7 @@ impl ProcedurePublisher {
             users,
             is_supported: AtomicBool::new(false),
             is_v0_1_3: AtomicBool::new(false),
-            has_edits: AtomicBool::new(false),
+            is_v0_1_4: AtomicBool::new(false),
             has_history: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
             totals: Mutex::new(totals),
@@ -317,7 +321,7 @@ impl LevelMachine {
         if self.health.is_hidden() {
             return;
         }
-        feed.has_edits.store(self.format >= V0_1_4, Ordering::Release);
+        feed.is_v0_1_4.store(self.format >= V0_1_4, Ordering::Release);
         feed.has_history.store(self.past.history.is_enabled(), Ordering::Release);
         feed.is_v0_1_3.store(self.format >= V0_1_3, Ordering::Release);
         feed.is_supported.store(self.format >= V0_1_2, Ordering::Release);

@@ -13,6 +13,7 @@ const FEATURES: [(ClusterFormat, &[&str]); 4] = [
     (
         ClusterFormat::V0_1_4,
         &[
+            "expiry within a few milliseconds",
             "keys and members above 6 KiB on sled storage",
             "compact edits of small Redis collections",
             "replicated initial states for typed state machines",

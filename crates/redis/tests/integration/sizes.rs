@@ -26,7 +26,7 @@ async fn repeat(client: &mut Client, count: usize, arguments: &str) {
 
 #[tokio::test]
 async fn c33_small_changes_to_many_packed_hashes_fit_into_one_entry() {
-    for format in [15, 18] {
+    for format in [15, 19] {
         let cluster = TestCluster::start_with(1, move |_, builder| {
             builder.options(|it| {
                 it.replica.format_max = format;
@@ -42,7 +42,7 @@ async fn c33_small_changes_to_many_packed_hashes_fit_into_one_entry() {
         repeat(&mut client, 600, "'HINCRBY', i, 'z', 1").await;
         repeat(&mut client, 600, "'HDEL', i, 'y'").await;
         // Without edits, the hashes are unpacked.
-        assert_eq!(client.ask("HKEYS 600").await, if format == 18 { r#"["z", "a"]"# } else { r#"["a", "z"]"# });
+        assert_eq!(client.ask("HKEYS 600").await, if format == 19 { r#"["z", "a"]"# } else { r#"["a", "z"]"# });
         repeat(&mut client, 600, "'HSET', i, 'b', string.rep('v', 100)").await;
         assert_eq!(client.ask("HMGET 1 z y").await, r#"["10", nil]"#);
         assert_eq!(client.ask("HSTRLEN 600 a").await, ":4000");

@@ -34,7 +34,8 @@ pub(super) struct LogTimes {
 struct Leading {
     /// Starts once the state has all entries of earlier terms, because only then is the last time in the log known.
     clock: Option<LogClock>,
-    /// Index of this leader's last time entry. Until it is applied, the state's next deadline is outdated.
+    /// Index of this leader's last time entry, unless that is a light one in front of commands. Until it is applied,
+    /// the state's next deadline is outdated.
     last_entry: Index,
     /// Earliest time for another attempt after the core could not append an entry.
     retry_at: Time,
@@ -173,7 +174,7 @@ impl Replica {
     /// over.
     pub(super) fn write_time_for_transfer(&mut self) {
         if self.times.state.deadline().is_some() {
-            self.write_time();
+            self.write_time(false);
         } else {
             self.refresh_time();
         }
@@ -200,8 +201,12 @@ impl Replica {
 
     /// Writes a time entry and sends a reading if they are due, and updates the time that queries see.
     pub(super) fn on_log_timers(&mut self) {
-        if self.next_time_entry().is_some_and(|at| at <= self.now) && self.write_time().is_none() {
-            self.times.leading.retry_at = self.now.plus(TIME_RESOLUTION);
+        if self.next_time_entry().is_some_and(|at| at <= self.now) {
+            match self.write_time(self.may_be_light() && !self.times.state.is_overdue()) {
+                // Even a light entry has to be applied before the state reports its next deadline.
+                Some(index) => self.times.leading.last_entry = index,
+                None => self.times.leading.retry_at = self.now.plus(TIME_RESOLUTION),
+            }
         }
         if self.next_reading().is_some_and(|at| at <= self.now) {
             self.share_clock();
@@ -220,7 +225,8 @@ impl Replica {
         let clock = self.running_clock().filter(|_| self.applying.applied.applied >= last_entry)?;
         let deadline = self.times.state.deadline()?;
         // Only one is in flight, so that time entries cannot pile up in front of commands.
-        let due_at = if self.times.state.is_overdue() { clock.next_tick() } else { clock.due_at(deadline) };
+        let resolution = self.raft.time_resolution();
+        let due_at = if self.times.state.is_overdue() { clock.next_tick() } else { clock.due_at(deadline, resolution) };
         Some(due_at.max(retry_at))
     }
 
@@ -271,17 +277,26 @@ impl Replica {
 
     /// Writes the time unless the last one in the log is recent.
     pub(super) fn refresh_time(&mut self) {
-        if self.times.leading.clock.is_some_and(|clock| clock.is_outdated(self.now)) {
-            self.write_time();
+        if self.times.leading.clock.is_some_and(|clock| clock.is_outdated(self.now, self.raft.time_resolution())) {
+            self.write_time(self.may_be_light());
         }
     }
 
-    fn write_time(&mut self) -> Option<Index> {
+    /// Returns whether the format has light time entries, and no full one is due.
+    fn may_be_light(&self) -> bool {
+        self.raft.time_resolution() < TIME_RESOLUTION
+            && self.times.leading.clock.is_some_and(|clock| self.now < clock.full_entry_at())
+    }
+
+    fn write_time(&mut self, is_light: bool) -> Option<Index> {
         let clock = self.times.leading.clock.as_mut()?;
         let time = clock.read(self.now);
-        let index = self.raft.append_time(self.now, time)?;
-        clock.wrote(time);
-        self.times.leading.last_entry = index;
+        let index =
+            if is_light { self.raft.append_light_time(self.now, time) } else { self.raft.append_time(self.now, time) }?;
+        clock.wrote(time, is_light);
+        if !is_light {
+            self.times.leading.last_entry = index;
+        }
         self.core_idle = None;
         Some(index)
     }

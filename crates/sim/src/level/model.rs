@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryKind, LogTime, Membership, TIME_RESOLUTION};
+use coracle_core::{Entry, EntryKind, LogTime, Membership};
 use coracle_level::{
     Change, Condition, Error, Expiry, KeyRange, LeaseId, Outcome, Result, Revision, Step, StepResult, Transaction,
     Value, Versioned,
@@ -32,6 +32,8 @@ use crate::{Counts, linearizability::integer};
 const UPDATES: u32 = 3;
 /// First cluster format with history.
 const HISTORY: u32 = 9;
+/// First cluster format with a time resolution of 5 ms.
+const FINE_TIME: u32 = 19;
 /// Number of later deletions up to which `Condition::Unchanged` can hold.
 const DELETIONS_MAX: usize = 10_000;
 
@@ -183,7 +185,8 @@ impl Model {
             EntryKind::Noop => {
                 if let Some(time) = entry.log_time().filter(|_| self.updates_since.is_some()) {
                     replayed.time = replayed.time.max(time);
-                    let ended = std::mem::take(&mut self.ended);
+                    let ended =
+                        if entry.is_light_time() { Default::default() } else { std::mem::take(&mut self.ended) };
                     self.expire(index, replayed.time);
                     self.collect(index, ended);
                 }
@@ -296,14 +299,14 @@ impl Model {
         Ok(match update {
             WriteRequest::Transaction(transaction) => WriteResponse::Transaction(self.transact(index, transaction)?),
             WriteRequest::Grant(ttl) => {
-                self.leases.insert(LeaseId(index), Deadline { ttl, at: deadline(now, ttl) });
+                self.leases.insert(LeaseId(index), Deadline { ttl, at: deadline(self.format, now, ttl) });
                 WriteResponse::Granted(LeaseId(index))
             }
             WriteRequest::GrantWithId(lease, _) if self.leases.contains_key(&lease) => {
                 return Err(Error::Rejected(LEASE_EXISTS.to_owned()));
             }
             WriteRequest::GrantWithId(lease, ttl) => {
-                self.leases.insert(lease, Deadline { ttl, at: deadline(now, ttl) });
+                self.leases.insert(lease, Deadline { ttl, at: deadline(self.format, now, ttl) });
                 WriteResponse::Granted(lease)
             }
             WriteRequest::History(command) => self.change_history(index, command)?,
@@ -313,7 +316,7 @@ impl Model {
                     let lease = self.leases.get_mut(&lease);
                     renewed.push(lease.is_some());
                     if let Some(lease) = lease {
-                        lease.at = deadline(now, lease.ttl);
+                        lease.at = deadline(self.format, now, lease.ttl);
                     }
                 }
                 WriteResponse::KeptAlive(renewed)
@@ -330,7 +333,7 @@ impl Model {
                 if revision.is_some() && !self.pinned(index).any(|alive| alive == pinned) {
                     return Err(Error::SnapshotGone(pinned));
                 }
-                self.pins.insert(pinned.0, Pin { deadline: deadline(now, hold), ended: None });
+                self.pins.insert(pinned.0, Pin { deadline: deadline(self.format, now, hold), ended: None });
                 WriteResponse::Pinned(pinned)
             }
             WriteRequest::Unpin(revision) => {
@@ -398,7 +401,7 @@ impl Model {
                 let ends = match expiry {
                     Expiry::Never => Ends::Never,
                     Expiry::Keep => self.stored(draft, &key).map_or(Ends::Never, |old| old.ends),
-                    Expiry::After(ttl) => Ends::At(deadline(self.time_at(index - 1), ttl)),
+                    Expiry::After(ttl) => Ends::At(deadline(self.format, self.time_at(index - 1), ttl)),
                     Expiry::Lease(lease) if self.leases.contains_key(&lease) => Ends::WithLease(lease),
                     Expiry::Lease(lease) => return Err(Error::LeaseExpired(lease)),
                     other => return Err(missing(&other)),
@@ -522,9 +525,9 @@ impl Model {
 }
 
 /// Returns a time after which something has lasted for `ttl`. The entry may be later than the time of the log by less
-/// than the resolution (C27).
-fn deadline(now: LogTime, ttl: Duration) -> LogTime {
-    now.after(ttl + TIME_RESOLUTION)
+/// than the format's resolution (C27).
+fn deadline(format: u32, now: LogTime, ttl: Duration) -> LogTime {
+    now.after(ttl + Duration::from_millis(if format >= FINE_TIME { 5 } else { 100 }))
 }
 
 /// Returns the operations of a transaction as steps.

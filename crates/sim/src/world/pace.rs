@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use coracle_core::{Body, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time};
+use coracle_core::{Body, ClusterFormat, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time};
 
 use super::{Checked, World};
 use crate::{
@@ -34,8 +34,8 @@ pub(super) struct Pace {
     time: Duration,
     /// Term of the committed entry before the first one of each term.
     predecessors: BTreeMap<Term, Term>,
-    /// The command with the tightest limit on later times: its index, its log time, and the fastest clock at its
-    /// append.
+    /// The command with the tightest limit on later times: its index, its log time plus the resolution, and the
+    /// fastest clock at its append.
     tightest: Option<(Index, Duration, Time)>,
 }
 
@@ -86,10 +86,11 @@ impl Pace {
         self.fastest.step(now, by);
     }
 
-    fn note_command(&mut self, index: Index, append: Append) {
-        let is_tighter = |(_, time, at): (Index, Duration, Time)| self.time < time + append.fastest.since(at);
+    fn note_command(&mut self, index: Index, append: Append, format: u32) {
+        let latest = self.time + ClusterFormat::at_most(format).time_resolution();
+        let is_tighter = |(_, time, at): (Index, Duration, Time)| latest < time + append.fastest.since(at);
         if self.tightest.is_none_or(is_tighter) {
-            self.tightest = Some((index, self.time, append.fastest));
+            self.tightest = Some((index, latest, append.fastest));
         }
     }
 
@@ -101,7 +102,7 @@ impl Pace {
         let Some((command, then, at)) = self.tightest else { return Ok(()) };
         let logged = time.saturating_sub(then);
         let passed = append.fastest.since(at);
-        if logged > passed + TIME_RESOLUTION + ROUNDING {
+        if logged > passed + ROUNDING {
             return fail(format!(
                 "deadlines are early: the log has {logged:?} from {command} to {index}, in {passed:?}"
             ));
@@ -228,7 +229,9 @@ impl World {
             match append {
                 // Commands of format 1 have no time.
                 _ if self.ghost.format_at(index) == 1 => {}
-                Some(append) if entry.kind == EntryKind::Command => pace.note_command(index, append),
+                Some(append) if entry.kind == EntryKind::Command => {
+                    pace.note_command(index, append, self.ghost.format_at(index))
+                }
                 Some(append) if entry.log_time().is_some() => pace.check_time_entry(index, append)?,
                 _ => {}
             }

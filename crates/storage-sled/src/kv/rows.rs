@@ -29,7 +29,7 @@ const PART_KEY_BYTES: usize = 1 + 8 + 4;
 pub(super) const PART_BYTES: usize = ROW_BYTES_MAX - PART_KEY_BYTES;
 /// Size of version, kind and checksum.
 const HEADER: usize = 1 + 1 + 4;
-/// Maximum value size, as in the other built-in stores. Replies from before cluster format 18 can exceed the contract.
+/// Maximum value size, as in the other built-in stores. Replies from before cluster format 19 can exceed the contract.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 /// Maximum value size that versions before 0.1.4 read.
 const COMPATIBLE_VALUE_BYTES_MAX: usize = 64 << 20;

@@ -6,7 +6,7 @@
 //! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 15 |
 //! | `F` | last index that has changed the application's state (u64); exists from cluster format 15 on |
 //! | `G` | 0 and the members that offer the key-value store (u64 each), or 1 and that store's first membership |
-//! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 18 on |
+//! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 19 on |
 //! | `K`, index (u64) at which a command had no effect | empty |
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |

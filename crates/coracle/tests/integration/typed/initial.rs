@@ -90,7 +90,7 @@ async fn check_next_release(cluster: &TestCluster, format: u32) {
 
 #[tokio::test(start_paused = true)]
 async fn c20_restarts_new_members_and_fixtures_keep_the_initial_state() {
-    for (format, bytes) in [(18, 0), (15, 0), (9, 0), (18, 1 << 20)] {
+    for (format, bytes) in [(19, 0), (15, 0), (9, 0), (19, 1 << 20)] {
         let cluster = TestCluster::start_with(3, move |_, builder| {
             let first = Tickets { limit: 10, terms: "x".repeat(bytes), ..Tickets::default() };
             in_format(format, builder, Typed::new(first).durable_initial_state())
@@ -101,7 +101,7 @@ async fn c20_restarts_new_members_and_fixtures_keep_the_initial_state() {
         let fixture = folder.path().join("fixture");
         cluster.save_fixture(&fixture).await;
         if bytes == 0 {
-            assert_eq!(replay_fixture(&fixture, || durable(if format == 18 { 5 } else { 10 })).sold, 8);
+            assert_eq!(replay_fixture(&fixture, || durable(if format == 19 { 5 } else { 10 })).sold, 8);
         }
         check_next_release(&cluster, format).await;
     }
@@ -120,7 +120,7 @@ async fn c20_nodes_with_different_initial_states_agree_on_one() {
 
 #[tokio::test(start_paused = true)]
 async fn c20_existing_group_adopts_a_durable_initial_state() {
-    for (before, after) in [(15, 15), (15, 18), (18, 18)] {
+    for (before, after) in [(15, 15), (15, 19), (19, 19)] {
         let cluster = TestCluster::start_with(3, move |_, builder| in_format(before, builder, tickets(10))).await;
         sell_eight(&cluster.node(0)).await;
         cluster.reconfigure(move |_, builder| in_format(after, builder, durable(10)));
@@ -181,7 +181,7 @@ async fn c20_changed_initial_state_causes_a_warning_and_is_not_adopted() {
 #[tokio::test]
 async fn c20_recovery_keeps_the_initial_state() {
     let engines = ["file"].into_iter().chain(cfg!(feature = "sled").then_some("sled"));
-    for (engine, format) in engines.flat_map(|engine| [(engine, 15), (engine, 18)]) {
+    for (engine, format) in engines.flat_map(|engine| [(engine, 15), (engine, 19)]) {
         let folder = tempfile::tempdir().unwrap();
         let storage = format!("{engine}:{}", folder.path().display());
         let node = alone(&storage, durable(10)).options(|it| it.replica.format_max = format).build().await.unwrap();
@@ -198,7 +198,7 @@ async fn c20_recovery_keeps_the_initial_state() {
 
 #[tokio::test(start_paused = true)]
 async fn c20_custom_snapshots_keep_the_initial_state_and_local_fields() {
-    for format in [15, 18] {
+    for format in [15, 19] {
         let release = |limit| {
             move |_, builder| {
                 let first = Tickets { limit, is_local: true, ..Tickets::default() };
@@ -220,7 +220,7 @@ async fn c20_custom_snapshots_keep_the_initial_state_and_local_fields() {
 
 #[tokio::test]
 async fn c20_restored_backup_keeps_the_initial_state() {
-    for (format, is_used) in [(15, true), (15, false), (18, true), (18, false)] {
+    for (format, is_used) in [(15, true), (15, false), (19, true), (19, false)] {
         let node = alone("memory:", durable(10)).options(|it| it.replica.format_max = format).build().await.unwrap();
         if is_used {
             sell_eight(&node).await;

@@ -1,4 +1,4 @@
-//! Checks a restricted user's writes against the claims of renamed collections, from cluster format 18 on.
+//! Checks a restricted user's writes against the claims of renamed collections, from cluster format 19 on.
 //!
 //! The client's node checks them too, but its roles and claims may be older than those at the entry.
 

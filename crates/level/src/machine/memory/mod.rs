@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{ClusterFormat::V0_1_3, Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
+use coracle_core::{ClusterFormat::V0_1_3, Entry, EntryBatch, LogTime, Term};
 use coracle_storage::{SnapshotSource, StateMachine, StorageError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -124,7 +124,7 @@ impl Inner {
     /// Advances the log time, as a leader does before it appends commands.
     fn update_time(&mut self) -> Result<()> {
         let now = self.now();
-        if now.since(self.time) >= TIME_RESOLUTION { self.apply_time(now) } else { Ok(()) }
+        if now.since(self.time) >= self.machine.format.time_resolution() { self.apply_time(now) } else { Ok(()) }
     }
 
     fn apply_time(&mut self, now: LogTime) -> Result<()> {

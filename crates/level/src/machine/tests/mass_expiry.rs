@@ -430,3 +430,38 @@ fn count_and_clear_copy_no_values() {
     let scans = store.take(b"d");
     assert!(!scans.is_empty() && scans.iter().all(|scan| !scan.is_copy));
 }
+
+fn pass_lightly(machine: &mut LevelMachine, millis: u64) {
+    apply(machine, vec![Entry::light_time(LogTime::from_millis(millis))]);
+}
+
+#[test]
+fn c27_only_deadlines_after_the_switch_to_format_19_use_its_resolution() {
+    let mut machine = open(&Observed::new(), 15);
+    transact(&mut machine, puts("before", 1, TTL)).unwrap();
+    apply(&mut machine, vec![membership(19)]);
+    transact(&mut machine, puts("after", 2, TTL)).unwrap();
+    for (time, keys) in [(1004, 3), (1005, 1), (DUE - 1, 1), (DUE, 0)] {
+        pass_lightly(&mut machine, time);
+        assert_eq!(machine.expiry.keys, keys, "at {time} ms");
+    }
+}
+
+#[test]
+fn c27_light_time_entries_start_a_backlog_and_leave_it_to_the_others() {
+    let store = Observed::new();
+    let mut machine = open(&store, 19);
+    transact(&mut machine, puts("k", 1030, TTL)).unwrap();
+    transact(&mut machine, puts("later", 1, Expiry::After(2 * SECOND))).unwrap();
+    pass_lightly(&mut machine, DUE);
+    assert_eq!((machine.expiry.keys, machine.is_overdue()), (31, true));
+    let hashes = with_copies(machine, &store).map(|mut machine| {
+        pass_lightly(&mut machine, 2 * DUE);
+        assert_eq!(machine.expiry.keys, 31);
+        assert_eq!(count(&mut machine, None), ReadResponse::Count(0), "due keys are hidden");
+        pass(&mut machine, 2 * DUE);
+        assert_eq!((machine.expiry.keys, machine.next_deadline()), (0, None));
+        machine.state_hash()
+    });
+    assert!(hashes[0].is_some() && hashes.iter().all(|hash| *hash == hashes[0]));
+}

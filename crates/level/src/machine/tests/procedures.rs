@@ -389,9 +389,9 @@ async fn c27_probable_time_follows_the_leaders_clock_across_idleness_and_restart
 }
 
 #[test]
-fn c26_edits_need_format_18_and_apply_whole_or_not_at_all() {
+fn c26_edits_need_format_19_and_apply_whole_or_not_at_all() {
     for (format, second, expected) in
-        [(15, 3..5, "abcde"), (18, 3..5, "aXYcXY"), (18, 0..1, "abcde"), (18, 3..6, "abcde")]
+        [(15, 3..5, "abcde"), (19, 3..5, "aXYcXY"), (19, 0..1, "abcde"), (19, 3..6, "abcde")]
     {
         let mut machine = in_format(format);
         let splices = [1..2, second].map(|replaced| Splice::new(replaced, key("XY")).unwrap());

@@ -252,11 +252,11 @@ fn debug_output_omits_password_and_token_hashes() {
 }
 
 #[test]
-fn c26_writes_to_claimed_rows_need_the_role_for_the_current_key_from_format_18_on() {
+fn c26_writes_to_claimed_rows_need_the_role_for_the_current_key_from_format_19_on() {
     let row = [&elements_prefix(b"old", 7)[..], b"ef"].concat();
     let head = |body| CollectionHead { version: 7, body }.encode();
     let transaction = |step| WriteRequest::Transaction(Transaction { then: vec![step], ..Transaction::default() });
-    for format in [15, 18] {
+    for format in [15, 19] {
         let mut machine = open_with(Arc::new(MapStore::new()), format);
         update_as(&mut machine, UserId::ANYONE, &transaction(Step::put(claim_row(b"old", 7), head(b"new")))).unwrap();
         set(&mut machine, "root", vec![UserRole::Admin]).unwrap();

@@ -5,7 +5,9 @@ mod handover;
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::{EntryBatch, EntryKind, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time};
+use coracle_core::{
+    ClusterFormat, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time,
+};
 use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
 use coracle_test_scope::quick_or_full;
 
@@ -26,6 +28,8 @@ struct Timers {
     saved: Index,
     /// Maximum number of timers that one time entry ends.
     ended_max: Option<usize>,
+    /// Selects the resolution that timers rely on.
+    format: ClusterFormat,
 }
 
 /// Returns the duration of the timer with this number.
@@ -51,7 +55,7 @@ impl StateMachine for Timers {
                 self.ended.extend(due.take(self.ended_max.unwrap_or(usize::MAX)).map(|(_, number)| number));
             } else if entry.kind == EntryKind::Command {
                 let number = entry.data.clone().get_u64();
-                self.running.push((self.time.after(TIME_RESOLUTION + duration(number)), number));
+                self.running.push((self.time.after(self.format.time_resolution() + duration(number)), number));
                 replies.push(Bytes::new());
             }
         }
@@ -132,12 +136,11 @@ fn timers(configure: fn(&mut ReplicaOptions), format: u32, seed: u64) -> Cluster
 fn timers_on(count: u64, configure: fn(&mut ReplicaOptions), format: u32, seed: u64) -> Cluster {
     // Clocks differ by days, and a restart changes them.
     let clock_offset = |id: NodeId, starts| Duration::from_secs(Rng::new(id.0 << 32 | starts).below(1_000_000));
-    Cluster::with_build(
-        count,
-        false,
-        seed,
-        Build { configure, open: |_| Box::new(Timers::default()), clock_offset, format },
-    )
+    let open: fn(_) -> Box<dyn StateMachine> = match format {
+        FORMAT_MAX => |_| Box::new(Timers { format: ClusterFormat::at_most(FORMAT_MAX), ..Timers::default() }),
+        _ => |_| Box::new(Timers::default()),
+    };
+    Cluster::with_build(count, false, seed, Build { configure, open, clock_offset, format })
 }
 
 /// Runs for `limit`, and checks that no node ends a timer too early.
@@ -153,8 +156,8 @@ fn run_checked(cluster: &mut Cluster, begun: &BTreeMap<u64, Time>, limit: Durati
     });
 }
 
-fn random_run(seed: u64) {
-    let mut cluster = timers(small_log, 2, seed);
+fn random_run(seed: u64, format: u32) {
+    let mut cluster = timers(small_log, format, seed);
     let mut rng = Rng::new(seed ^ 0x5eed);
     let mut begun = BTreeMap::new();
     for _ in 0..150 {
@@ -190,7 +193,8 @@ fn random_run(seed: u64) {
 fn c27_deadline_is_never_early() {
     for seed in 1..=quick_or_full(3, 20) {
         println!("seed {seed}");
-        random_run(seed);
+        random_run(seed, 2);
+        random_run(seed, FORMAT_MAX);
     }
 }
 
@@ -221,6 +225,29 @@ fn c27_busy_group_writes_the_time_once_per_resolution() {
     let times = cluster.log_times(leader);
     assert!((25..=31).contains(&times.len()), "{} times in 3 s", times.len());
     assert!(times.windows(2).all(|pair| pair[1].since(pair[0]) >= TIME_RESOLUTION), "{times:?}");
+}
+
+#[test]
+fn c27_light_entries_end_timers_within_10_ms_and_stop_when_the_group_is_idle() {
+    let mut cluster = timers(super::defaults, FORMAT_MAX, 3);
+    let leader = cluster.elect();
+    cluster.run_for(SECOND);
+    let mut begun = BTreeMap::new();
+    for step in 0..4000 {
+        if step < 1500 && step % 7 == 0 {
+            begun.insert(cluster.propose(leader).0, cluster.now);
+        }
+        run_checked(&mut cluster, &begun, Duration::from_millis(1));
+        let ended = cluster.list(leader);
+        for (number, at) in begun.iter().filter(|(number, _)| !ended.contains(number)) {
+            let late = cluster.now.since(*at).saturating_sub(duration(*number));
+            assert!(late <= Duration::from_millis(10), "timer {number} is {late:?} late");
+        }
+    }
+    let times = cluster.log_times(leader);
+    assert!(times.windows(2).all(|pair| pair[1].since(pair[0]) >= Duration::from_millis(5)), "{times:?}");
+    cluster.run_for(100 * SECOND);
+    assert_eq!(cluster.log_times(leader), times);
 }
 
 #[test]

@@ -55,6 +55,17 @@ fn every_way_to_remove_a_head_collects_its_elements() {
 }
 
 #[test]
+fn light_time_entries_collect_nothing() {
+    let mut machine = in_format(19);
+    update(&mut machine, effects(collection("a", 1, 3))).unwrap();
+    update(&mut machine, effects(vec![(key("a"), Effect::Delete)])).unwrap();
+    run(&mut machine, vec![Entry::light_time(coracle_core::LogTime::from_millis(5))]);
+    assert_eq!(elements(&mut machine, None), 3);
+    settle(&mut machine);
+    assert_eq!(elements(&mut machine, None), 0);
+}
+
+#[test]
 fn elements_stay_while_their_key_or_guard_has_the_head() {
     let delete = |row: &Bytes| (row.clone(), Effect::Delete);
     let (a, guard) = (key("a"), guard("a"));

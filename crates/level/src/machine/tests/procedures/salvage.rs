@@ -10,7 +10,7 @@ use crate::{
 fn damaged(rows: Vec<(Bytes, Effect)>, lost: &[u8]) -> (PartialState, UserId) {
     let store = Arc::new(MapStore::new());
     let mut machine = open(store.clone());
-    run(&mut machine, vec![membership(18), entry(&effects(rows))]);
+    run(&mut machine, vec![membership(19), entry(&effects(rows))]);
     let user = add_writer(&mut machine, "old");
     machine.flush().unwrap();
     (PartialState::new(store, &[KeyRange::prefix(lost).data(false)], &[]).unwrap(), user)
@@ -23,7 +23,7 @@ fn restored_keys(state: &PartialState) -> Vec<Bytes> {
         backup.extend_from_slice(bytes);
         Ok(())
     };
-    state.export(18, &mut write).unwrap();
+    state.export(19, &mut write).unwrap();
     let mut restored = machine();
     install(&mut restored, state.applied(), &backup).unwrap();
     pass(&mut restored, 1000);
