@@ -7,31 +7,37 @@ use std::{
 
 use coracle_kv::{
     Error, Expiry, ReadAt,
+    procedure::StateReader,
     store::{Kv, ReadRequest, ReadResponse, WriteRequest},
 };
+use parking_lot::Mutex;
 
 /// The longest TTL that the store permits.
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Drift between the two clocks, in milliseconds, above which their offset is measured again.
 const DRIFT_MILLIS_MAX: u64 = 500;
-/// The granularity of log time, and therefore its maximum lag behind the leader's clock.
-const STEP_MILLIS: i64 = 100;
+/// Bounds on the resolution of log time, for a store in another process, whose cluster format is unknown.
+pub(super) const RESOLUTION_MIN: Duration = Duration::from_millis(5);
+const RESOLUTION_MAX: Duration = Duration::from_millis(100);
 
 /// The log time, and this node's Unix time before and after it was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockReading {
     pub(super) log_time: Duration,
+    /// The maximum lag of `log_time` behind the leader's clock.
+    pub(super) resolution: Duration,
     unix_millis: (i64, i64),
 }
 
 impl ClockReading {
     /// Makes the leader record its time, which it does before any command, and waits until this node has applied that.
-    pub(crate) async fn take(kv: &dyn Kv) -> Result<ClockReading, Error> {
+    pub(crate) async fn take(kv: &dyn Kv, state: Option<&dyn StateReader>) -> Result<ClockReading, Error> {
+        let resolution = state.map_or(RESOLUTION_MAX, StateReader::time_resolution);
         let before = unix_millis();
         kv.update(WriteRequest::KeepAlive(Vec::new()), None).await.map_err(crate::error::without_effect)?;
         match kv.lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
             ReadResponse::Deadlines { now, .. } => {
-                Ok(ClockReading { log_time: now, unix_millis: (before, unix_millis()) })
+                Ok(ClockReading { log_time: now, resolution, unix_millis: (before, unix_millis()) })
             }
             _ => Err(Error::Protocol("unexpected response type".to_owned())),
         }
@@ -43,8 +49,8 @@ impl ClockReading {
 pub(crate) struct Clock {
     /// Unix time at which log time was zero, in milliseconds.
     log_start: AtomicI64,
-    /// The last such time that a reading has shown not to be too late.
-    confirmed: AtomicI64,
+    /// The last such time that a reading has shown not to be too late, and that reading's resolution.
+    confirmed: Mutex<(i64, Duration)>,
 }
 
 impl Clock {
@@ -68,15 +74,16 @@ impl Clock {
     /// Returns a Unix time for the log's start such that no deadline expires early, however far the replica lags.
     pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<ClockReading>) -> i64 {
         let start = self.log_start(log_time);
-        let Some(ClockReading { log_time, unix_millis: (before, after) }) = reading else { return start };
+        let Some(ClockReading { log_time, resolution, unix_millis: (before, after) }) = reading else { return start };
         let [earliest, latest] = [before, after].map(|unix| unix.saturating_sub(millis(log_time)));
         // A slow reading is less precise than a fast one, and must not shift existing deadlines' Unix times.
-        if start == self.confirmed.load(Ordering::Relaxed) && start <= latest.saturating_add(STEP_MILLIS) {
+        let mut confirmed = self.confirmed.lock();
+        if *confirmed == (start, resolution) && start <= latest.saturating_add(millis(resolution)) {
             return start;
         }
         let start = start.min(earliest);
         self.log_start.store(start, Ordering::Relaxed);
-        self.confirmed.store(start, Ordering::Relaxed);
+        *confirmed = (start, resolution);
         start
     }
 }

@@ -372,7 +372,7 @@ impl<'a> Db<'a> {
         Ok(self.settings.source.times()?.0)
     }
 
-    /// Returns the log time that has probably been reached, in steps of 100 ms. It is frozen during a command.
+    /// Returns the log time that has probably been reached, in whole steps. It is frozen during a command.
     pub(crate) fn probable_time(&self) -> Result<Duration> {
         let time = self.time.get().map_or_else(|| self.settings.source.times().map(|times| times.1), Ok)?;
         self.time.set(Some(time));

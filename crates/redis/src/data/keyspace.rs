@@ -16,9 +16,6 @@ use super::{
 };
 use crate::{error, internal::probes, resp::Reply};
 
-/// Time that the store adds to each TTL, because log time advances in steps.
-const EXPIRY_DELAY: Duration = Duration::from_millis(100);
-
 /// Maximum key length, which leaves room for the longest name in an element's row.
 const KEY_BYTES_MAX: usize = 15 << 10;
 /// Maximum number of keys that a command waits for. Each needs a watch.
@@ -143,19 +140,26 @@ impl Db<'_> {
 
     /// Returns the TTL that remains until a deadline in log time, which is at least 1 ms.
     pub(crate) fn time_until(&self, deadline: Duration) -> Result<Duration> {
-        Ok(deadline.saturating_sub(self.probable_time()? + EXPIRY_DELAY).max(Duration::from_millis(1)))
+        let now = self.probable_time()? + self.settings.source.time_resolution();
+        Ok(deadline.saturating_sub(now).max(Duration::from_millis(1)))
     }
 
     /// Returns the deadline in log time for a TTL that starts now.
     pub(crate) fn deadline_after(&self, ttl: Duration) -> Result<Duration> {
-        Ok((self.current_time()?.0 + EXPIRY_DELAY).saturating_add(ttl))
+        let (now, reading) = self.current_time()?;
+        Ok((now + self.expiry_delay(reading)).saturating_add(ttl))
     }
 
     /// Returns the deadline in log time for a Unix time in milliseconds.
     pub(crate) fn deadline_at(&self, end: i64) -> Result<Duration> {
         let (now, reading) = self.current_time()?;
         let start = self.settings.clock.safe_log_start(now, reading);
-        Ok(Duration::from_millis(end.saturating_sub(start).max(0).unsigned_abs()) + EXPIRY_DELAY)
+        Ok(Duration::from_millis(end.saturating_sub(start).max(0).unsigned_abs()) + self.expiry_delay(reading))
+    }
+
+    /// Returns the time to add to a new deadline, since log time advances in steps. Without a reading, none commits.
+    fn expiry_delay(&self, reading: Option<ClockReading>) -> Duration {
+        reading.map_or_else(|| self.settings.source.time_resolution(), |reading| reading.resolution)
     }
 
     /// Returns the current log time for a new deadline. A replica's own estimate can be hours old after a restart.

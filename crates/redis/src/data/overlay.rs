@@ -181,6 +181,10 @@ impl Source for Layered<'_> {
     fn times(&self) -> Result<(Duration, Duration)> {
         self.below.times()
     }
+
+    fn time_resolution(&self) -> Duration {
+        self.below.time_resolution()
+    }
 }
 
 #[cfg(test)]

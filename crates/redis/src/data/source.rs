@@ -9,6 +9,7 @@ use coracle_kv::{
     store::{Kv, ReadRequest, ReadResponse, ScanPage, ScanSpec},
 };
 
+use super::clock::RESOLUTION_MIN;
 use crate::blocker::Blocker;
 
 /// Synchronous reads of the store's rows.
@@ -35,6 +36,11 @@ pub(crate) trait Source {
 
     /// Returns the time in the log's last time entry, and an estimate of the current log time.
     fn times(&self) -> Result<(Duration, Duration)>;
+
+    /// Returns [`StateReader::time_resolution`], or a lower bound on it, so that no TTL is reported too short.
+    fn time_resolution(&self) -> Duration {
+        RESOLUTION_MIN
+    }
 }
 
 /// Reads through the asynchronous store API, and so blocks the thread.
@@ -42,6 +48,8 @@ pub(crate) struct RemoteSource<'a> {
     pub(crate) kv: &'a dyn Kv,
     pub(crate) at: ReadAt,
     pub(crate) blocker: &'a Blocker,
+    /// The replica in this process, if there is one. It only tells the time resolution.
+    pub(crate) state: Option<&'a dyn StateReader>,
 }
 
 impl RemoteSource<'_> {
@@ -81,6 +89,10 @@ impl Source for RemoteSource<'_> {
     fn times(&self) -> Result<(Duration, Duration)> {
         self.deadlines(&[]).map(|(now, _)| (now, now))
     }
+
+    fn time_resolution(&self) -> Duration {
+        self.state.map_or(RESOLUTION_MIN, StateReader::time_resolution)
+    }
 }
 
 /// Reads the replica in this process directly.
@@ -117,5 +129,9 @@ impl Source for LocalSource<'_> {
 
     fn times(&self) -> Result<(Duration, Duration)> {
         Ok((self.state.log_time(), self.state.probable_time()))
+    }
+
+    fn time_resolution(&self) -> Duration {
+        self.state.time_resolution()
     }
 }

@@ -26,6 +26,10 @@ coracle_kv::internal::simulator::declare_probes! {
     EARLIER_ATTEMPT_APPLIED: Mark;
     /// The executor waits for its entries because it holds too many uncommitted writes.
     SPECULATION_FULL: Mark;
+    /// A procedure has run on the thread for long ones.
+    LONG_PROCEDURE_RUN: Mark;
+    /// A procedure waits because it would change a key that a long one has read.
+    KEY_LOCKED: Mark;
     /// A follower resends a procedure after a leader change or a timeout.
     FORWARDED_PROCEDURE_RESENT: Mark;
 

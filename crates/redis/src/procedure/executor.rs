@@ -5,7 +5,7 @@
 //! in flight, and reruns the failed procedures in order.
 //!
 //! No condition can describe a scan of uncommitted keys. A procedure that scans therefore waits until nothing is in
-//! flight, and reads a pinned revision.
+//! flight, and reads a pinned revision. One that takes long starts again [on another thread](super::long).
 //!
 //! ```text
 //! ┌────────┐ ── job arrives ──────▶ ┌─────────┐ ── job would take a promised element ─▶ ┌──────────┐
@@ -25,7 +25,7 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    mem,
+    io, mem,
     sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
@@ -33,7 +33,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_kv::{
-    Condition, Error, Result,
+    Condition, Error, Result, Revision,
     procedure::{Effect, Effects, Expected, PACKED},
     store::{Call, KvPipeline, WriteRequest, WriteResponse},
 };
@@ -44,7 +44,9 @@ use super::{
     invocation::Execution,
     job::{Job, Origin},
     link::{Event, ExecutorHandle, Link},
+    long::{self, Finished, LongProcedures},
     message::{self, Message, TicketKey},
+    outbox::{is_final, is_refusal},
     recent::Recent,
     runner::{Runner, as_retryable},
     speculation::Speculation,
@@ -111,6 +113,7 @@ pub(super) struct Executor {
     /// Whether that group serves a blocked client.
     has_pop: bool,
     backlog: Backlog<Job>,
+    long: LongProcedures,
     next_sweep: Instant,
     /// The entries in flight, by their number in the pipeline.
     proposals: BTreeMap<u64, Proposal>,
@@ -136,8 +139,10 @@ pub(super) struct Executor {
 impl Executor {
     /// Starts an executor. Must be called within a tokio runtime.
     pub(super) fn spawn(runner: Runner, tickets: Arc<Tickets>, waiting: Arc<Waiting>) -> Option<ExecutorHandle> {
+        let log_failure = |error: &io::Error| tracing::error!(%error, "failed to start the Redis executor");
         let kv = runner.kv();
         let link = Arc::new(Link::new(kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())))));
+        let long = LongProcedures::spawn(runner.duplicate(), STACK_BYTES).inspect_err(log_failure).ok()?;
         let executor = Executor {
             runner,
             tickets: tickets.clone(),
@@ -146,6 +151,7 @@ impl Executor {
             group: None,
             has_pop: false,
             backlog: Backlog::new(),
+            long,
             next_sweep: Instant::now(),
             proposals: BTreeMap::new(),
             next_number: UNANSWERED + 1,
@@ -161,8 +167,7 @@ impl Executor {
         };
         let (events, receiver) = mpsc::channel();
         let builder = thread::Builder::new().name("redis-executor".to_owned()).stack_size(STACK_BYTES);
-        let spawned = builder.spawn(move || executor.run(&receiver));
-        let spawned = spawned.inspect_err(|error| tracing::error!(%error, "failed to start the Redis executor"));
+        let spawned = builder.spawn(move || executor.run(&receiver)).inspect_err(log_failure);
         Some(ExecutorHandle::new(link, events, spawned.ok()?.thread().clone(), tickets))
     }
 
@@ -189,6 +194,13 @@ impl Executor {
             self.speculation.retire(|| self.runner.applied());
             if self.proposals.is_empty() && (self.is_draining || self.speculation.is_full()) {
                 self.start_over();
+                continue;
+            }
+            if !self.is_draining
+                && let Some((finished, waiting)) = self.long.take_finished()
+            {
+                waiting.into_iter().rev().for_each(|job| self.backlog.push_front(job.author, job));
+                self.conclude_long(finished);
                 continue;
             }
             let remaining = self.group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
@@ -265,6 +277,13 @@ impl Executor {
             None if self.has_pop => self.submit(),
             _ => {}
         }
+        let is_long = job.long_reads.is_some() && long::budget(&job).is_some();
+        if self.long.blocks(&job) || is_long && self.long.is_running() {
+            return self.long.hold(job);
+        } else if is_long {
+            // The other thread does not see uncommitted writes.
+            return if self.proposals.is_empty() { self.long.start(job) } else { self.postpone(job) };
+        }
         // Other users' entries must not wait for a job that is probably slow.
         let is_others = |proposal: &Proposal| proposal.job.author != job.author;
         if self.backlog.was_slow(job.author) && self.proposals.values().next_back().is_some_and(is_others) {
@@ -291,13 +310,55 @@ impl Executor {
     fn sweep(&mut self, now: Instant) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
-            self.backlog.retain(|job| !job.is_abandoned(now, &self.tickets));
+            let is_wanted = |job: &Job| !job.is_abandoned(now, &self.tickets);
+            self.backlog.retain(is_wanted);
+            self.long.retain_waiting(is_wanted);
         }
     }
 
     fn attempt(&mut self, mut job: Job) {
+        let draft = if let Some(outcome) = job.verdict.clone() {
+            Ok(Draft::without_effects(outcome))
+        } else if job.needs_pin {
+            self.speculation = Speculation::default();
+            let ran = self.runner.run_pinned(&job, &self.turns);
+            ran.and_then(|(execution, revision)| self.draft(&mut job, execution, Some(revision)))
+        } else {
+            let budget = long::budget(&job).unwrap_or(usize::MAX);
+            match self.runner.run(&job, &self.speculation, &self.turns, budget) {
+                Ok(execution) if execution.cost > budget => {
+                    job.note_long_reads(&execution.changes.expected);
+                    return self.backlog.push_front(job.author, job);
+                }
+                ran => ran.and_then(|execution| self.draft(&mut job, execution, None)),
+            }
+        };
+        if draft.as_ref().is_ok_and(|draft| self.long.is_disturbed_by(&draft.changes.writes)) {
+            probes::KEY_LOCKED.reach();
+            return self.long.hold(job);
+        }
+        self.conclude(job, draft);
+    }
+
+    fn conclude_long(&mut self, Finished { mut job, execution, took }: Finished) {
+        probes::LONG_PROCEDURE_RUN.reach();
+        self.backlog.charge(job.author, took);
+        let draft = execution.and_then(|execution| {
+            job.note_long_reads(&execution.changes.expected);
+            self.draft(&mut job, execution, None)
+        });
+        // A promise is shorter than another attempt would be.
+        job.has_yielded = true;
+        self.group.get_or_insert_with(Instant::now);
+        self.conclude(job, draft);
+        // The speculation has the new head, but not its rows, which this replica may not have applied either.
+        self.is_draining = true;
+    }
+
+    /// Ends an attempt, usually by proposing its entry.
+    fn conclude(&mut self, mut job: Job, draft: Result<Draft>) {
         job.attempts += 1;
-        let draft = match self.draft(&mut job) {
+        let draft = match draft {
             Ok(draft) => draft,
             Err(Error::Conflict) if job.attempts < ATTEMPTS_MAX => {
                 // Only a pinned revision distinguishes a corrupt collection from a concurrently modified one.
@@ -350,17 +411,9 @@ impl Executor {
         self.propose(job, Draft { outcome: Err(Error::Conflict), changes, conditions: Vec::new() });
     }
 
-    /// Runs a procedure. An error means that another attempt may succeed.
-    fn draft(&mut self, job: &mut Job) -> Result<Draft> {
-        if let Some(outcome) = job.verdict.clone() {
-            return Ok(Draft::without_effects(outcome));
-        }
-        let (Execution { outcome, mut changes, .. }, pinned) = if job.needs_pin {
-            self.speculation = Speculation::default();
-            self.runner.run_pinned(job, &self.turns).map(|(execution, revision)| (execution, Some(revision)))?
-        } else {
-            (self.runner.run(job, &self.speculation, &self.turns)?, None)
-        };
+    /// Checks an execution, which may have read a `pinned` revision. An error means that another attempt may succeed.
+    fn draft(&self, job: &mut Job, execution: Execution, pinned: Option<Revision>) -> Result<Draft> {
+        let Execution { outcome, mut changes, .. } = execution;
         changes.has_scan &= !probes::SCAN_UNCHECKED.is_on();
         job.needs_pin |= changes.has_scan;
         let conditions = match (&outcome, pinned) {
@@ -401,9 +454,7 @@ impl Executor {
         let staged = self.runner.outbox().stage(&mut changes, job.is_oversized);
         let reply = match staged.and_then(|()| self.send_reply(&job, attempt, &outcome)) {
             Ok(reply) => reply,
-            Err(error)
-                if (is_final(&error) || matches!(error, Error::QuotaExceeded { .. })) && job.verdict.is_none() =>
-            {
+            Err(error) if is_refusal(&error) && job.verdict.is_none() => {
                 job.verdict = Some(Err(error));
                 return self.postpone(job);
             }
@@ -543,15 +594,5 @@ impl Executor {
         let update = WriteRequest::Signal(message::encode(message));
         self.link.push(UNANSWERED, None, Call::Update { update, once: None });
         self.group.get_or_insert_with(Instant::now);
-    }
-}
-
-/// Returns whether an entry was rejected for its content, so that rerunning the procedure would not help.
-fn is_final(error: &Error) -> bool {
-    match error {
-        Error::LimitExceeded { limit, .. } => !limit.starts_with("session_"),
-        error => {
-            matches!(error, Error::PermissionDenied(_) | Error::Rejected(_) | Error::Unsupported(_) | Error::LowSpace)
-        }
     }
 }

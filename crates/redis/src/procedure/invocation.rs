@@ -10,7 +10,7 @@ use coracle_listener::{Reservation, SMALL_BYTES};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    command::{self, Services},
+    command::{self, Services, Spec},
     data::{Block, Changes, Db, Failure, Layout, Settings},
     internal::probes,
     resp::{Protocol, Reply, Request},
@@ -118,6 +118,10 @@ impl Invocation {
     pub(crate) fn is_short_read(&self) -> bool {
         let is_short = |name: &Bytes| SHORT_READS.split(' ').any(|short| name.eq_ignore_ascii_case(short.as_bytes()));
         self.requests.iter().all(|request| request.first().is_some_and(is_short))
+    }
+
+    pub(super) fn has_command(&self, is_meant: impl Fn(&Spec) -> bool) -> bool {
+        self.requests.iter().any(|request| command::find_accepted(request).is_ok_and(&is_meant))
     }
 
     /// Returns the conditions that hold until a watched key changes.

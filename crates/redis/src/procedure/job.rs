@@ -1,8 +1,13 @@
 //! A procedure in the executor.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use coracle_kv::{Error, Result, auth::UserId};
+use bytes::Bytes;
+use coracle_kv::{Error, Result, auth::UserId, procedure::Expected};
 use coracle_listener::{Account, Reservation, SMALL_BYTES};
 
 use super::{
@@ -68,6 +73,8 @@ pub(super) struct Job {
     pub(super) is_oversized: bool,
     /// Whether the last attempt wrote small collections, whose rows could be staged instead.
     pub(super) may_stage_more: bool,
+    /// The rows that its attempts have read, once one has turned out to be [long](super::long).
+    pub(super) long_reads: Option<Arc<HashSet<Bytes>>>,
 }
 
 impl Job {
@@ -86,6 +93,7 @@ impl Job {
             needs_pin: false,
             is_oversized: false,
             may_stage_more: false,
+            long_reads: None,
         }
     }
 
@@ -104,6 +112,12 @@ impl Job {
             Origin::Local => age >= GRACE_TIME && !tickets.is_open(self.key()),
             Origin::Forwarded(forwarded) => age >= forwarded.timeout,
         }
+    }
+
+    /// Marks the procedure as long, and records an attempt's reads.
+    pub(super) fn note_long_reads(&mut self, expected: &[Expected]) {
+        let reads = Arc::make_mut(self.long_reads.get_or_insert_default());
+        reads.extend(expected.iter().map(|expected| expected.key.clone()));
     }
 
     /// Returns the connection's write that must be applied first.

@@ -14,6 +14,7 @@ mod job;
 #[cfg(test)]
 mod layout_tests;
 mod link;
+mod long;
 mod message;
 mod notes;
 mod outbox;

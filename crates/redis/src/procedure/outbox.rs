@@ -149,3 +149,18 @@ fn entry_bytes() -> usize {
 pub(super) fn size((key, effect): &(Bytes, Effect)) -> usize {
     ROW_BYTES + key.len() + if let Effect::Put(value, _) = effect { value.len() } else { 0 }
 }
+
+/// Returns whether an entry was rejected for its content, so that rerunning the procedure would not help.
+pub(super) fn is_final(error: &Error) -> bool {
+    match error {
+        Error::LimitExceeded { limit, .. } => !limit.starts_with("session_"),
+        error => {
+            matches!(error, Error::PermissionDenied(_) | Error::Rejected(_) | Error::Unsupported(_) | Error::LowSpace)
+        }
+    }
+}
+
+/// Returns whether an error from staging rows or sending a reply becomes the procedure's outcome.
+pub(super) fn is_refusal(error: &Error) -> bool {
+    is_final(error) || matches!(error, Error::QuotaExceeded { .. })
+}

@@ -115,11 +115,12 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let (caller, invocation) = &shared;
         let revision = at.unwrap_or_default();
         let blocker = Blocker::new();
-        let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), blocker: &blocker };
+        let state = caller.procedures.state();
+        let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), blocker: &blocker, state };
         let services = &caller.procedures.services;
         let settings = Settings::new(&source, &services.clock, layout);
         let is_read_only = !caller.access.is_writer();
-        let reading = LazyCell::new(|| blocker.block_on(ClockReading::take(&*caller.procedures.kv)));
+        let reading = LazyCell::new(|| blocker.block_on(ClockReading::take(&*caller.procedures.kv, state)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
         (
             invocation.execute(services, Settings { is_read_only, reserve, read_clock: &read_clock, ..settings }),

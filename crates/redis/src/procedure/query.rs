@@ -14,7 +14,7 @@ use coracle_kv::{
 use super::{Caller, Invocation, Outcome, invocation::Execution, threads};
 use crate::{
     blocker::Blocker,
-    command::{self, Flags, Services, Spec},
+    command::{Flags, Services, Spec},
     cpu,
     data::{Layout, LocalSource, RemoteSource, Settings},
     internal::probes,
@@ -62,7 +62,7 @@ async fn run_with_roles(
     at: ReadAt,
     invocation: Invocation,
 ) -> Result<Outcome> {
-    let has_scripts = has_command(&invocation, |spec| spec.has(Flags::SCRIPTING));
+    let has_scripts = invocation.has_command(|spec| spec.has(Flags::SCRIPTING));
     // A pin needs a leader, and a stale read must work without one.
     let is_stale = matches!(at, ReadAt::Stale | ReadAt::Bounded(_));
     let is_inline = !has_scripts && state.is_quick();
@@ -87,24 +87,20 @@ async fn run_with_roles(
     Box::pin(offload(caller, state, &invocation, Mode::Pinned)).await
 }
 
-fn has_command(invocation: &Invocation, is_meant: impl Fn(&Spec) -> bool) -> bool {
-    invocation.requests.iter().any(|request| command::find_accepted(request).is_ok_and(&is_meant))
-}
-
 async fn offload(
     caller: &Arc<Caller>,
     state: &Arc<dyn StateReader>,
     invocation: &Arc<Invocation>,
     mode: Mode,
 ) -> Result<Outcome> {
-    let has_scripts = has_command(invocation, |spec| spec.has(Flags::SCRIPTING));
+    let has_scripts = invocation.has_command(|spec| spec.has(Flags::SCRIPTING));
     let shared = caller.clone();
     let state = state.clone();
     let invocation = invocation.clone();
     let run = move |at: Option<Revision>, reserve: threads::Reserve<'_>| {
         let kv = &**shared.db.kv();
         let blocker = &Blocker::new();
-        let remote = RemoteSource { kv, at: at.map_or(ReadAt::Stale, ReadAt::Revision), blocker };
+        let remote = RemoteSource { kv, at: at.map_or(ReadAt::Stale, ReadAt::Revision), blocker, state: Some(&*state) };
         let source = LocalSource { state: &*state, at, remote: Some(remote) };
         attempt(&invocation, &shared.procedures.services, &source, mode, reserve).0
     };
@@ -127,10 +123,10 @@ fn attempt(
     };
     // A count on its own is one read, and a stale scan does not guarantee a consistent view.
     let is_count =
-        !invocation.is_transaction && has_command(invocation, |spec| matches!(spec.name, "dbsize" | "memory"));
+        !invocation.is_transaction && invocation.has_command(|spec| matches!(spec.name, "dbsize" | "memory"));
     let needs_one_state = mode != Mode::Pinned && !is_stale && !is_count;
     let scans = |spec: &Spec| matches!(spec.name, "keys" | "scan" | "randomkey") || spec.has(Flags::SCRIPTING);
-    let may_scan = !needs_one_state || invocation.is_transaction || has_command(invocation, scans);
+    let may_scan = !needs_one_state || invocation.is_transaction || invocation.has_command(scans);
     let generation = (needs_one_state && may_scan).then(|| source.state.generation());
     let settings = Settings::new(source, &services.clock, Layout::Versioned);
     let settings = Settings { budget, reserve, is_read_only: true, may_scan, ..settings };

@@ -59,6 +59,11 @@ impl Runner {
         Runner { db: Level::new(kv), replica, state, services, serving, blocker, reading: Cell::new(None) }
     }
 
+    /// Creates a runner for another thread. Must be called within a tokio runtime.
+    pub(super) fn duplicate(&self) -> Runner {
+        Runner::new(self.kv().clone(), self.replica.clone(), self.services.clone(), self.serving.clone())
+    }
+
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
         self.db.kv()
     }
@@ -107,14 +112,15 @@ impl Runner {
         changes.scanned.iter().try_for_each(|range| user.check_range(range))
     }
 
-    /// Runs a procedure on the newest state, with the executor's uncommitted writes. It cannot scan keys.
-    pub(super) fn run(&self, job: &Job, speculation: &Speculation, turns: &Turns) -> Result<Execution> {
+    /// Runs a procedure on the newest state, with the executor's uncommitted writes. It cannot scan keys, and
+    /// stops once its cost exceeds `budget`.
+    pub(super) fn run(&self, job: &Job, speculation: &Speculation, turns: &Turns, budget: usize) -> Result<Execution> {
         self.on_one_replica(|| {
             let pending = speculation.over(self.applied()).ok_or(Error::Conflict)?;
             let below = self.source(None);
             let source = Layered { pending, below: &below };
             let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
-            Ok(self.execute(job, turns, Settings { may_scan: probes::SCAN_UNCHECKED.is_on(), ..settings }))
+            Ok(self.execute(job, turns, Settings { may_scan: probes::SCAN_UNCHECKED.is_on(), budget, ..settings }))
         })
     }
 
@@ -130,7 +136,8 @@ impl Runner {
     fn source(&self, at: Option<Revision>) -> LocalSource<'_> {
         // An entry does not check a lease's deadline, so this replica must not have missed a renewal.
         let leases_at = at.map_or(ReadAt::Linearizable, ReadAt::Revision);
-        let remote = RemoteSource { kv: &**self.kv(), at: leases_at, blocker: &self.blocker };
+        let remote =
+            RemoteSource { kv: &**self.kv(), at: leases_at, blocker: &self.blocker, state: Some(&*self.state) };
         LocalSource { state: &*self.state, at, remote: Some(remote) }
     }
 
@@ -180,7 +187,8 @@ impl Runner {
             return Ok(reading);
         }
         let began = Instant::now();
-        let reading = self.blocker.block_on(ClockReading::take(&**self.kv())).map_err(as_retryable)?;
+        let reading =
+            self.blocker.block_on(ClockReading::take(&**self.kv(), Some(&*self.state))).map_err(as_retryable)?;
         self.reading.set(Some((began, reading)));
         Ok(reading)
     }

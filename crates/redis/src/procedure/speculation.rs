@@ -7,6 +7,8 @@
 //! - In order, once this replica has applied them. The leader's answer is not enough, because it can arrive first.
 //! - All at once, when none is in flight. The next procedure then sees the replica alone. If the replica lags, its head
 //!   is old too, and the entry is rejected.
+//!
+//! A [long procedure](super::long)'s staged rows never enter the overlay, so no procedure runs while its head is there.
 
 use std::collections::VecDeque;
 
@@ -57,7 +59,7 @@ impl Speculation {
     pub(super) fn add(&mut self, number: u64, writes: &[(Bytes, Effect)]) -> usize {
         writes.iter().for_each(|(key, effect)| drop(self.overlay.write(key.clone(), effect.clone(), number)));
         let written = writes.iter().map(|(key, _)| key.clone()).collect();
-        let bytes = writes.iter().map(|write| ROW_WORK_BYTES + outbox::size(write)).sum();
+        let bytes = work(writes);
         self.bytes += bytes;
         self.entries.push_back(Entry { number, written, bytes, revision: None });
         bytes
@@ -82,6 +84,11 @@ impl Speculation {
             written.into_iter().for_each(|key| self.overlay.retire(key, number));
         }
     }
+}
+
+/// Returns the size of writes, including the work for their rows.
+pub(super) fn work(writes: &[(Bytes, Effect)]) -> usize {
+    writes.iter().map(|write| ROW_WORK_BYTES + outbox::size(write)).sum()
 }
 
 #[cfg(test)]

@@ -317,7 +317,7 @@ impl Hub {
     pub(crate) fn refresh(&self, db: &mut Db<'_>) -> data::Result<()> {
         while self.apply_next_row() {
             // The work is not the procedure's own, so it matters only on a thread that must not be delayed.
-            if db.settings().budget < usize::MAX {
+            if db.settings().is_read_only && db.settings().budget < usize::MAX {
                 db.spend(mirror::ROW_COST)?;
             }
         }

@@ -276,6 +276,10 @@ impl StateReader for State {
         self.lag().map_or_else(|| self.newest.probable_time(), |(_, time)| time)
     }
 
+    fn time_resolution(&self) -> Duration {
+        self.newest.time_resolution()
+    }
+
     fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>> {
         self.newest.subscribe()
     }

@@ -22,6 +22,7 @@ mod library;
 mod limits;
 mod lists;
 mod logins;
+mod long_procedures;
 mod lua;
 mod memory;
 mod messages;

@@ -7,13 +7,14 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use coracle::testing::TestCluster;
 use coracle_level::{MemoryKv, ReadAt};
 use tokio::task::JoinSet;
 
-use crate::common::{Client, new_client, start, wait_for_clients};
+use crate::common::{Client, DEADLINE, new_client, start, wait_for_clients};
 
 /// Starts three nodes with a Redis port. Returns their addresses, the leader's first.
 async fn start_cluster() -> (TestCluster, Vec<SocketAddr>) {
@@ -252,4 +253,32 @@ async fn scripts_of_a_transaction_share_one_timeout() {
     }
     let replies = client.ask("EXEC").await;
     assert!(replies.matches("timed out after 5000 ms").count() == 2 && replies.ends_with(":1]"), "{replies}");
+}
+
+#[tokio::test]
+async fn c27_short_ttls_are_never_early_and_never_reported_too_long() {
+    const TTL: Duration = Duration::from_millis(40);
+    let (_cluster, addresses) = start_cluster().await;
+    for address in addresses {
+        let mut client = Client::connect(address).await;
+        let at = || (SystemTime::now() + TTL).duration_since(UNIX_EPOCH).unwrap().as_millis() + 1;
+        let cases: [(&dyn Fn() -> String, _, _); 3] = [
+            (&|| "SET k v PX 40".to_owned(), "PTTL k", ":-2"),
+            (&|| format!("SET k v PXAT {}", at()), "EXISTS k", ":0"),
+            (&|| "HSETEX h PX 40 FIELDS 1 f v".to_owned(), "HEXISTS h f", ":0"),
+        ];
+        for (set, read, gone) in cases {
+            let sent = Instant::now();
+            assert!(!client.ask(&set()).await.starts_with('-'));
+            loop {
+                let reply = client.ask(read).await;
+                assert!(reply[1..].parse::<i64>().unwrap() <= 40, "{read}: {reply}");
+                if reply == gone {
+                    break;
+                }
+                assert!(sent.elapsed() < DEADLINE, "{read}: {reply}");
+            }
+            assert!(sent.elapsed() >= TTL, "{read} after {:?}", sent.elapsed());
+        }
+    }
 }
