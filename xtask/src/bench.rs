@@ -27,6 +27,8 @@ const CONNECTIONS: &str = "connections";
 const REDIS: &str = "redis";
 /// Benchmark that always compares with etcd.
 const WAN: &str = "wan";
+/// Benchmark that needs the cargo feature of the same name.
+const EMBEDDED: &str = "embedded";
 /// Cargo profile for production binaries.
 const DIST: &str = "dist";
 /// Oldest etcd version to compare with, and a Debian release that packages it.
@@ -43,6 +45,9 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     if uses_processes {
         // With the same target folder, the server's dependencies are compiled only once.
         command.args(["--target-dir", "target", "--no-default-features", "--features", CLUSTER]);
+    }
+    if name == EMBEDDED {
+        command.args(["--no-default-features", "--features", EMBEDDED]);
     }
     if uses_processes && !has_help_option(&args) {
         if name == CLUSTER && peers(&args).is_empty() {

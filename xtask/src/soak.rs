@@ -17,7 +17,7 @@ use clap::{Args, ValueEnum};
 use coracle_test_scope::FULL_VARIABLE;
 
 use crate::{
-    alone,
+    alone, debian,
     emulate::{self, System},
     examples,
     platforms::Platform,
@@ -85,6 +85,8 @@ enum Stage {
     Upgrades,
     /// The greedy user at full scale (not timed)
     Greedy,
+    /// Instructions and allocations per request, against the recorded counts (not timed)
+    Counts,
 }
 
 impl fmt::Display for Stage {
@@ -268,6 +270,8 @@ impl Soak {
             Stage::Examples => examples::run().map(passed),
             Stage::Upgrades => self.upgrade(),
             Stage::Greedy => self.send_greedy_requests(),
+            Stage::Counts if debian::installed("valgrind").is_none() => Ok("SKIPPED: needs valgrind".to_owned()),
+            Stage::Counts => step("counts per request", cargo().args(["xtask", "bench", "counts"])).map(passed),
         }
     }
 

@@ -11,6 +11,8 @@ pub mod connections;
 pub mod counting;
 #[cfg(feature = "durable")]
 pub mod durable;
+#[cfg(feature = "embedded")]
+pub mod embedded;
 #[cfg(feature = "cluster")]
 pub mod etcd;
 #[cfg(feature = "cluster")]

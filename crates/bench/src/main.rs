@@ -16,6 +16,8 @@ static ALLOCATOR: Counting = Counting;
 enum Benchmark {
     Core(protocol::Options),
     Process(process::Options),
+    #[cfg(feature = "typed")]
+    Counts(process::counts::Options),
     #[cfg(feature = "cluster")]
     Cluster(cluster::Options),
     #[cfg(feature = "cluster")]
@@ -34,6 +36,12 @@ enum Benchmark {
     Groups(coracle_bench::groups::Options),
     #[cfg(feature = "durable")]
     Durable(coracle_bench::durable::Options),
+    #[cfg(feature = "embedded")]
+    Embedded(coracle_bench::embedded::Options),
+    /// Run as a process of `embedded`.
+    #[cfg(feature = "embedded")]
+    #[command(hide = true)]
+    EmbeddedHost(coracle_bench::embedded::host::Options),
     /// Run as a process of `groups`.
     #[cfg(feature = "groups")]
     #[command(hide = true)]
@@ -60,6 +68,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
     match benchmark {
         Benchmark::Core(options) => protocol::run(options),
         Benchmark::Process(options) => process::run(options),
+        #[cfg(feature = "typed")]
+        Benchmark::Counts(options) => process::counts::run(options),
         #[cfg(feature = "cluster")]
         Benchmark::Cluster(options) => cluster::run(options),
         #[cfg(feature = "cluster")]
@@ -78,6 +88,10 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Groups(options) => coracle_bench::groups::run(options),
         #[cfg(feature = "groups")]
         Benchmark::GroupsHost(options) => coracle_bench::groups::host::run(options),
+        #[cfg(feature = "embedded")]
+        Benchmark::Embedded(options) => coracle_bench::embedded::run(options).map_err(io::Error::other),
+        #[cfg(feature = "embedded")]
+        Benchmark::EmbeddedHost(options) => coracle_bench::embedded::host::run(options).map_err(io::Error::other),
         #[cfg(feature = "durable")]
         Benchmark::Durable(options) => coracle_bench::durable::run(options),
         #[cfg(feature = "cluster")]

@@ -3,6 +3,12 @@
 //! Network, store and state machine are in memory, so that only the software between a client's call and its result is
 //! measured. Each client is a task that proposes 100 bytes to the leader, waits for the result, and repeats.
 
+#[cfg(feature = "typed")]
+mod built;
+#[cfg(feature = "typed")]
+pub mod counts;
+#[cfg(feature = "typed")]
+mod keys;
 #[cfg(feature = "peers")]
 mod openraft;
 mod ours;
@@ -31,7 +37,7 @@ use tokio::{
 #[cfg(feature = "peers")]
 use self::openraft::OpenRaft;
 #[cfg(feature = "typed")]
-use self::typed::TypedNodes;
+use self::typed::{AtMostOnce, BuilderDefault, Inline, OwnThread, TypedNodes};
 use self::{ours::Ours, table::Row};
 use crate::{counting, machine, measure::Spread, payload};
 
@@ -68,14 +74,14 @@ trait Subject: Sized + Send + 'static {
     /// Creates a client for the leader.
     fn client(&self) -> Self::Client;
 
-    /// Proposes a command, and waits until it is committed, applied and answered.
-    fn write(client: &Self::Client, command: Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
+    /// Sends a request, and waits for its answer. A command is committed and applied by then.
+    fn request(client: &Self::Client, command: Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Stops the nodes.
     fn stop(self) -> impl Future<Output = ()> + Send;
 }
 
-/// Number of threads for all nodes and clients.
+/// Number of threads for the clients, and for the nodes that share their runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Threads {
     /// tokio's `current_thread`.
@@ -94,82 +100,40 @@ impl Threads {
 
     fn describe(self) -> &'static str {
         match self {
-            Threads::One => "Nodes and clients on one thread",
-            Threads::Two => "Nodes and clients on two workers",
+            Threads::One => "One runtime thread",
+            Threads::Two => "Two runtime threads",
         }
     }
 }
 
 /// An implementation to measure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Ours,
-    #[cfg(feature = "typed")]
-    TypedInline,
-    #[cfg(feature = "typed")]
-    TypedSessions,
-    #[cfg(feature = "typed")]
-    Typed,
-    #[cfg(feature = "peers")]
-    OpenRaft,
+#[derive(Clone, Copy, Debug)]
+struct Kind {
+    name: &'static str,
+    time: fn(&Plan, Threads, usize) -> Result<Run, Failure>,
+    count: fn(&Runtime, usize, usize) -> Result<Counted, Failure>,
+}
+
+impl Kind {
+    const fn of<S: Subject>(name: &'static str) -> Kind {
+        Kind { name, time: time::<S>, count: count::<S> }
+    }
 }
 
 /// All implementations, in the order of the table.
 const KINDS: &[Kind] = &[
-    Kind::Ours,
+    Kind::of::<Ours>(table::OURS),
     #[cfg(feature = "typed")]
-    Kind::TypedInline,
+    Kind::of::<TypedNodes<AtMostOnce>>("coracle, typed, inline, no sessions"),
     #[cfg(feature = "typed")]
-    Kind::TypedSessions,
+    Kind::of::<TypedNodes<Inline>>("coracle, typed, inline, sessions"),
     #[cfg(feature = "typed")]
-    Kind::Typed,
+    Kind::of::<TypedNodes<OwnThread>>("coracle, typed, own thread, sessions"),
+    #[cfg(feature = "typed")]
+    Kind::of::<TypedNodes<BuilderDefault>>("coracle, typed, own thread and runtime, sessions (default)"),
     #[cfg(feature = "peers")]
-    Kind::OpenRaft,
+    Kind::of::<OpenRaft>("openraft 0.10"),
 ];
-
-impl Kind {
-    fn name(self) -> &'static str {
-        match self {
-            Kind::Ours => table::OURS,
-            #[cfg(feature = "typed")]
-            Kind::TypedInline => "coracle, typed, inline, no sessions",
-            #[cfg(feature = "typed")]
-            Kind::TypedSessions => "coracle, typed, inline, sessions",
-            #[cfg(feature = "typed")]
-            Kind::Typed => "coracle, typed, own thread, sessions",
-            #[cfg(feature = "peers")]
-            Kind::OpenRaft => "openraft 0.9",
-        }
-    }
-
-    fn time(self, plan: &Plan, threads: Threads, clients: usize) -> Result<Run, Failure> {
-        match self {
-            Kind::Ours => time::<Ours>(plan, threads, clients),
-            #[cfg(feature = "typed")]
-            Kind::TypedInline => time::<TypedNodes<true, false>>(plan, threads, clients),
-            #[cfg(feature = "typed")]
-            Kind::TypedSessions => time::<TypedNodes<true, true>>(plan, threads, clients),
-            #[cfg(feature = "typed")]
-            Kind::Typed => time::<TypedNodes<false, true>>(plan, threads, clients),
-            #[cfg(feature = "peers")]
-            Kind::OpenRaft => time::<OpenRaft>(plan, threads, clients),
-        }
-    }
-
-    fn count(self, runtime: &Runtime, clients: usize, operations: usize) -> Result<Counted, Failure> {
-        match self {
-            Kind::Ours => count::<Ours>(runtime, clients, operations),
-            #[cfg(feature = "typed")]
-            Kind::TypedInline => count::<TypedNodes<true, false>>(runtime, clients, operations),
-            #[cfg(feature = "typed")]
-            Kind::TypedSessions => count::<TypedNodes<true, true>>(runtime, clients, operations),
-            #[cfg(feature = "typed")]
-            Kind::Typed => count::<TypedNodes<false, true>>(runtime, clients, operations),
-            #[cfg(feature = "peers")]
-            Kind::OpenRaft => count::<OpenRaft>(runtime, clients, operations),
-        }
-    }
-}
 
 /// Three in-memory nodes in one process, compared with openraft: throughput, CPU time, latency and allocations.
 #[derive(Debug, clap::Args)]
@@ -195,7 +159,7 @@ pub struct Options {
 /// Settings of a benchmark run.
 #[derive(Debug)]
 struct Plan {
-    kinds: Vec<Kind>,
+    kinds: &'static [Kind],
     threads: Vec<Threads>,
     clients: Vec<usize>,
     runs: usize,
@@ -210,7 +174,7 @@ impl From<Options> for Plan {
         let (usual_runs, counted_operations) = if quick { (1, 10_000) } else { (7, 50_000) };
         let (warm_up, duration) = if quick { (50, 200) } else { (300, 1000) };
         Plan {
-            kinds: if alone { vec![Kind::Ours] } else { KINDS.to_vec() },
+            kinds: if alone { &KINDS[..1] } else { KINDS },
             threads: match threads {
                 None => vec![Threads::One, Threads::Two],
                 Some(1) => vec![Threads::One],
@@ -278,22 +242,22 @@ pub fn run(options: Options) -> io::Result<()> {
 /// them.
 fn load_rows(plan: &Plan, threads: Threads, clients: usize, progress: &mut Progress) -> Result<Vec<Row>, Failure> {
     let mut counted = Vec::new();
-    for kind in &plan.kinds {
-        progress.step(kind.name(), clients)?;
-        counted.push(kind.count(&threads.runtime()?, clients, plan.counted_operations)?);
+    for kind in plan.kinds {
+        progress.step(kind.name, clients)?;
+        counted.push((kind.count)(&threads.runtime()?, clients, plan.counted_operations)?);
     }
     let mut timed = vec![Vec::new(); plan.kinds.len()];
     for _ in 0..plan.runs {
         for (kind, timed) in plan.kinds.iter().zip(&mut timed) {
-            progress.step(kind.name(), clients)?;
-            timed.push(kind.time(plan, threads, clients)?);
+            progress.step(kind.name, clients)?;
+            timed.push((kind.time)(plan, threads, clients)?);
         }
     }
     let rows = plan.kinds.iter().zip(timed).zip(counted).map(|((kind, runs), counted)| {
         let spread = |of: fn(&Run) -> f64| Spread::new(runs.iter().map(of));
         let (throughput, cpu) = (spread(|run| run.throughput), spread(|run| run.cpu));
         Row {
-            name: kind.name(),
+            name: kind.name,
             clients,
             throughput,
             cpu,
@@ -373,7 +337,7 @@ async fn run_client<S: Subject>(client: &S::Client, phase: &AtomicU8) -> Result<
             return Ok(done);
         }
         let start = (now == MEASURED && done.operations % SAMPLED == 0).then(Instant::now);
-        match S::write(client, command.clone()).await {
+        match S::request(client, command.clone()).await {
             Ok(()) if now == MEASURED => {
                 done.latencies.extend(start.map(|start| start.elapsed().as_nanos() as u64));
                 done.operations += 1;
@@ -393,22 +357,22 @@ fn count<S: Subject>(runtime: &Runtime, clients: usize, operations: usize) -> Re
     let each = operations.div_ceil(clients);
     let subject = runtime.block_on(S::start(&SETTINGS))?;
     // Run once without counting, so that all buffers have reached their size.
-    runtime.block_on(write_each(&subject, clients, each))?;
+    runtime.block_on(request_each(&subject, clients, each))?;
     let mut written = Ok(());
-    let allocated = counting::count(|| written = runtime.block_on(write_each(&subject, clients, each)));
+    let allocated = counting::count(|| written = runtime.block_on(request_each(&subject, clients, each)));
     written?;
     runtime.block_on(subject.stop());
     let per_operation = |count: u64| count as f64 / (clients * each) as f64;
     Ok(Counted { allocations: per_operation(allocated.allocations), bytes: per_operation(allocated.bytes) })
 }
 
-async fn write_each<S: Subject>(subject: &S, clients: usize, each: usize) -> Result<(), Failure> {
+async fn request_each<S: Subject>(subject: &S, clients: usize, each: usize) -> Result<(), Failure> {
     let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
     for _ in 0..clients {
         let (client, command) = (subject.client(), payload());
         tasks.spawn(async move {
             for _ in 0..each {
-                S::write(&client, command.clone()).await?;
+                S::request(&client, command.clone()).await?;
             }
             Ok(())
         });
@@ -465,10 +429,8 @@ mod tests {
     #[test]
     fn options_are_converted_to_a_plan() {
         let plan = plan("--quick --alone --clients 7 --threads 1");
-        assert_eq!(
-            (plan.kinds, plan.clients, plan.threads, plan.runs),
-            (vec![Kind::Ours], vec![7], vec![Threads::One], 1)
-        );
+        assert!(plan.kinds.iter().map(|kind| kind.name).eq([table::OURS]));
+        assert_eq!((plan.clients, plan.threads, plan.runs), (vec![7], vec![Threads::One], 1));
         for wrong in ["--clients 0", "--clients 65537", "--threads 3"] {
             assert!(crate::parsed::<Options>(wrong).is_err(), "{wrong}");
         }

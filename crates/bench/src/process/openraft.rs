@@ -1,12 +1,12 @@
 //! Three nodes of openraft. The network calls the other node directly, and store and state machine are in memory.
 //!
 //! openraft is used in its fastest way. Each client calls `client_write` once for each operation, and openraft combines
-//! them to batches. The log is a queue whose appends are complete when they return.
+//! them into batches, which it pipelines. The log is a queue whose appends are complete when they return.
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    fmt::Debug,
-    io::Cursor,
+    fmt::{self, Debug, Display},
+    io,
     ops::{Bound, RangeBounds},
     sync::{
         Arc, OnceLock,
@@ -16,17 +16,16 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use openraft::{
-    BasicNode, Config, Entry, EntryPayload, LogId, LogState, OptionalSend, Raft, RaftLogReader, RaftNetwork,
-    RaftNetworkFactory, RaftSnapshotBuilder, Snapshot, SnapshotMeta, SnapshotPolicy, StorageError, StorageIOError,
-    StoredMembership, Vote,
-    error::{InstallSnapshotError, RPCError, RaftError, RemoteError},
+    BasicNode, Config, EntryPayload, LogState, OptionalSend, Raft, RaftLogReader, RaftNetworkFactory, RaftNetworkV2,
+    RaftSnapshotBuilder, SnapshotPolicy,
+    base::{BoxFuture, BoxStream},
+    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-        VoteResponse,
-    },
-    storage::{LogFlushed, RaftLogStorage, RaftStateMachine},
+    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
+    storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine},
+    type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf},
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -41,13 +40,26 @@ const MESSAGE_ENTRIES_MAX: u64 = 4096;
 openraft::declare_raft_types!(
     /// Types for openraft. All others are its defaults.
     pub(super) Types:
-        D = Bytes,
+        D = Command,
         R = Bytes,
 );
 
-type Node = Raft<Types>;
-type Stored<T> = Result<T, StorageError<u64>>;
-type Answered<T, E = RaftError<u64>> = Result<T, RPCError<u64, BasicNode, E>>;
+type Node = Raft<Types, Machine>;
+type Entry = EntryOf<Types>;
+type LogId = LogIdOf<Types>;
+type Vote = VoteOf<Types>;
+/// A snapshot, whose data is the sum itself.
+type Snapshot = SnapshotOf<Types, u64>;
+type Answered<T> = Result<T, RPCError<Types>>;
+
+#[derive(Clone, Debug)]
+pub(super) struct Command(Bytes);
+
+impl Display for Command {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} bytes", self.0.len())
+    }
+}
 
 /// Three nodes of openraft. Clones share the same nodes.
 #[derive(Clone)]
@@ -73,7 +85,8 @@ impl Subject for OpenRaft {
         }
         let members: BTreeMap<u64, BasicNode> = (1..=3).map(|id| (id, BasicNode::default())).collect();
         nodes[0].initialize(members).await?;
-        nodes[0].wait(Some(DEADLINE)).current_leader(1, "the first node leads").await?;
+        // A leader refuses writes until a quorum has answered it.
+        nodes[0].wait(Some(DEADLINE)).applied_index_at_least(Some(1), "the first node leads").await?;
         Ok(OpenRaft { nodes: nodes.into(), leader: Arc::default() })
     }
 
@@ -81,11 +94,11 @@ impl Subject for OpenRaft {
         self.clone()
     }
 
-    async fn write(client: &OpenRaft, command: Bytes) -> Result<(), Failure> {
-        match client.nodes[client.leader.load(Relaxed)].client_write(command).await {
+    async fn request(client: &OpenRaft, command: Bytes) -> Result<(), Failure> {
+        match client.nodes[client.leader.load(Relaxed)].client_write(Command(command)).await {
             Ok(_) => Ok(()),
             Err(error) => {
-                let leader = error.forward_to_leader::<BasicNode>().and_then(|to| to.leader_id);
+                let leader = error.forward_to_leader().and_then(|to| to.leader_id);
                 if let Some(id) = leader {
                     client.leader.store(id as usize - 1, Relaxed);
                 }
@@ -123,10 +136,10 @@ struct Log(Arc<Mutex<LogData>>);
 
 #[derive(Default)]
 struct LogData {
-    vote: Option<Vote<u64>>,
-    purged: Option<LogId<u64>>,
+    vote: Option<Vote>,
+    purged: Option<LogId>,
     /// Entries after `purged`.
-    entries: VecDeque<Entry<Types>>,
+    entries: VecDeque<Entry>,
 }
 
 impl LogData {
@@ -150,7 +163,7 @@ impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Stored<Vec<Entry<Types>>> {
+    ) -> io::Result<Vec<Entry>> {
         let data = self.lock();
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
@@ -165,12 +178,16 @@ impl RaftLogReader<Types> for Log {
         let (start, end) = (data.place(start), data.place(end));
         Ok(data.entries.range(start..end.max(start)).cloned().collect())
     }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.lock().vote)
+    }
 }
 
 impl RaftLogStorage<Types> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Stored<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let data = self.lock();
         let last_log_id = data.entries.back().map(|entry| entry.log_id).or(data.purged);
         Ok(LogState { last_purged_log_id: data.purged, last_log_id })
@@ -180,33 +197,29 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Stored<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.lock().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Stored<Option<Vote<u64>>> {
-        Ok(self.lock().vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Stored<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Types>> + OptionalSend,
+        I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         self.lock().entries.extend(entries);
-        callback.log_io_completed(Ok(()));
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<u64>) -> Stored<()> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let mut data = self.lock();
-        let place = data.place(log_id.index);
+        let place = last.map_or(0, |last| data.place(last.index + 1));
         data.entries.truncate(place);
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId<u64>) -> Stored<()> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let mut data = self.lock();
         let place = data.place(log_id.index + 1);
         data.entries.drain(..place);
@@ -217,13 +230,13 @@ impl RaftLogStorage<Types> for Log {
 
 /// A state machine that adds up the sizes of its commands. Clones share the same state.
 #[derive(Clone, Default)]
-struct Machine(Arc<Mutex<State>>);
+pub(super) struct Machine(Arc<Mutex<State>>);
 
 #[derive(Clone, Default)]
 struct State {
     sum: u64,
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, BasicNode>,
+    applied: Option<LogId>,
+    membership: StoredMembershipOf<Types>,
 }
 
 impl Machine {
@@ -231,71 +244,60 @@ impl Machine {
         self.0.lock()
     }
 
-    fn snapshot(&self) -> Snapshot<Types> {
+    fn snapshot(&self) -> Snapshot {
         let State { sum, applied, membership } = self.lock().clone();
-        let snapshot_id = applied.map_or_else(String::new, |applied| applied.index.to_string());
-        let meta = SnapshotMeta { last_log_id: applied, last_membership: membership, snapshot_id };
-        Snapshot { meta, snapshot: Box::new(Cursor::new(sum.to_be_bytes().to_vec())) }
+        Snapshot { meta: SnapshotMetaOf::<Types> { last_log_id: applied, last_membership: membership }, snapshot: sum }
     }
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {
-    async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
+    type SnapshotData = u64;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         Ok(self.snapshot())
     }
 }
 
 impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = u64;
     type SnapshotBuilder = Machine;
 
-    async fn applied_state(&mut self) -> Stored<(Option<LogId<u64>>, StoredMembership<u64, BasicNode>)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
         let state = self.lock();
         Ok((state.applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Stored<Vec<Bytes>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Types>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut state = self.lock();
-        let entries = entries.into_iter();
-        let mut replies = Vec::with_capacity(entries.size_hint().0);
-        for Entry { log_id, payload } in entries {
+        while let Some((Entry { log_id, payload }, responder)) = entries.try_next().await? {
+            let mut state = self.lock();
             state.applied = Some(log_id);
             match payload {
-                EntryPayload::Normal(command) => state.sum += command.len() as u64,
+                EntryPayload::Normal(command) => state.sum += command.0.len() as u64,
                 EntryPayload::Membership(membership) => {
-                    state.membership = StoredMembership::new(Some(log_id), membership);
+                    state.membership = StoredMembershipOf::<Types>::new(Some(log_id), membership);
                 }
                 EntryPayload::Blank => {}
             }
-            replies.push(Bytes::new());
+            if let Some(responder) = responder {
+                responder.send(Bytes::new());
+            }
         }
-        Ok(replies)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Machine {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Cursor<Vec<u8>>>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, BasicNode>,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Stored<()> {
-        let bytes: Result<[u8; 8], _> = (*snapshot).into_inner().try_into();
-        let wrong = |_: Vec<u8>| StorageIOError::read_snapshot(None, &std::io::Error::other("a sum has 8 bytes"));
-        let sum = u64::from_be_bytes(bytes.map_err(wrong)?);
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, sum: u64) -> io::Result<()> {
         *self.lock() = State { sum, applied: meta.last_log_id, membership: meta.last_membership.clone() };
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(Some(self.snapshot()))
     }
 }
@@ -319,36 +321,49 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Way {
-    #[expect(clippy::result_large_err, reason = "openraft's errors are so large")]
-    fn node<E: std::error::Error>(&self) -> Answered<&Node, E> {
+    fn node(&self) -> Answered<&Node> {
         let node = self.nodes.0.get(self.to as usize - 1).and_then(OnceLock::get);
-        let absent = || openraft::error::Unreachable::new(&std::io::Error::other("the node has not started"));
-        node.ok_or_else(|| RPCError::Unreachable(absent()))
-    }
-
-    fn remote<E: std::error::Error>(&self, error: E) -> RPCError<u64, BasicNode, E> {
-        RPCError::RemoteError(RemoteError::new(self.to, error))
+        node.ok_or_else(|| unreachable(io::Error::other("the node has not started")))
     }
 }
 
-impl RaftNetwork<Types> for Way {
+fn unreachable(error: impl std::error::Error + 'static) -> RPCError<Types> {
+    RPCError::Unreachable(Unreachable::new(&error))
+}
+
+impl RaftNetworkV2<Types> for Way {
+    type SnapshotData = u64;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Answered<AppendEntriesResponse<u64>> {
-        self.node()?.append_entries(request).await.map_err(|error| self.remote(error))
+    ) -> Answered<AppendResult<Types>> {
+        self.node()?.append_entries(request).await.map_err(unreachable)
     }
 
-    async fn install_snapshot(
-        &mut self,
-        request: InstallSnapshotRequest<Types>,
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
         _: RPCOption,
-    ) -> Answered<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
-        self.node()?.install_snapshot(request).await.map_err(|error| self.remote(error))
+    ) -> BoxFuture<'s, Answered<BoxStream<'s, Answered<AppendResult<Types>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move { Ok(self.node()?.stream_append(requests).map_err(unreachable).boxed()) })
     }
 
-    async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Answered<VoteResponse<u64>> {
-        self.node()?.vote(request).await.map_err(|error| self.remote(error))
+    async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Answered<VoteResponse<Types>> {
+        self.node()?.vote(request).await.map_err(unreachable)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        Ok(self.node()?.install_full_snapshot(vote, snapshot).await.map_err(unreachable)?)
     }
 }

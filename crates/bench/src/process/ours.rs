@@ -71,7 +71,7 @@ impl Subject for Ours {
         self.leader.clone()
     }
 
-    async fn write(client: &Node, command: Bytes) -> Result<(), Failure> {
+    async fn request(client: &Node, command: Bytes) -> Result<(), Failure> {
         client.propose(command).await?;
         Ok(())
     }

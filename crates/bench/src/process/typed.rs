@@ -1,12 +1,12 @@
 //! Three nodes of Coracle with a typed state machine.
 
+use std::marker::PhantomData;
+
 use bytes::Bytes;
-use coracle::{MemoryNetwork, prelude::*};
+use coracle::prelude::*;
 use tokio::runtime::Handle;
 
-use super::{Failure, Settings, Subject, ours::DEADLINE};
-
-const ADDRESSES: [&str; 3] = ["/memory/1", "/memory/2", "/memory/3"];
+use super::{Failure, Settings, Subject, built::Nodes};
 
 /// A state machine that adds up the sizes of its commands.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -27,51 +27,79 @@ impl TypedMachine for Sum {
     }
 }
 
-/// Three nodes, whose state machines run inline or on their own threads. With sessions, commands take effect exactly
-/// once.
-pub(super) struct TypedNodes<const IS_INLINE: bool, const HAS_SESSIONS: bool> {
-    nodes: [Node; 3],
-    leader: TypedHandle<Sum>,
+/// Where a node and its state machine run, and how clients propose.
+pub(super) trait Setup: Send + 'static {
+    /// Whether commands take effect exactly once.
+    const HAS_SESSIONS: bool = true;
+
+    fn configure(builder: Builder) -> Builder;
 }
 
-impl<const IS_INLINE: bool, const HAS_SESSIONS: bool> Subject for TypedNodes<IS_INLINE, HAS_SESSIONS> {
+/// The state machine has a thread, and each node has a runtime, as without any further option.
+pub(super) struct BuilderDefault;
+
+impl Setup for BuilderDefault {
+    fn configure(builder: Builder) -> Builder {
+        builder.state_machine(Typed::new(Sum::default()))
+    }
+}
+
+/// The state machine has a thread, but the nodes share the clients' runtime.
+pub(super) struct OwnThread;
+
+impl Setup for OwnThread {
+    fn configure(builder: Builder) -> Builder {
+        BuilderDefault::configure(builder).runtime(Handle::current())
+    }
+}
+
+/// Everything runs on the clients' runtime.
+pub(super) struct Inline;
+
+impl Setup for Inline {
+    fn configure(builder: Builder) -> Builder {
+        builder.state_machine(Typed::new(Sum::default()).inline()).runtime(Handle::current())
+    }
+}
+
+/// Like [`Inline`], without sessions.
+pub(super) struct AtMostOnce;
+
+impl Setup for AtMostOnce {
+    const HAS_SESSIONS: bool = false;
+
+    fn configure(builder: Builder) -> Builder {
+        Inline::configure(builder)
+    }
+}
+
+pub(super) struct TypedNodes<S> {
+    nodes: Nodes,
+    leader: TypedHandle<Sum>,
+    setup: PhantomData<fn() -> S>,
+}
+
+impl<S: Setup> Subject for TypedNodes<S> {
     type Client = TypedHandle<Sum>;
 
     async fn start(settings: &Settings) -> Result<Self, Failure> {
-        let network = MemoryNetwork::new();
-        let start = |at: usize| {
-            let machine = Typed::new(Sum::default());
-            Node::builder()
-                .address(ADDRESSES[at])
-                .peers(ADDRESSES)
-                .network(&network)
-                .storage("memory:")
-                .runtime(Handle::current())
-                .state_machine(if IS_INLINE { machine.inline() } else { machine })
-                .heartbeat_interval(settings.heartbeat)
-                .election_timeout(settings.election_timeout.0..=settings.election_timeout.1)
-                .options(|options| {
-                    options.replica.log_entries_max = settings.snapshot_every;
-                    options.replica.log_entries_kept = settings.entries_kept;
-                })
-                .build()
-        };
-        let nodes: [Node; 3] = tokio::try_join!(start(0), start(1), start(2))?.into();
-        let elected = nodes[0].wait_for_leader(DEADLINE).await.ok_or("no leader was elected in time")?;
-        let leader = nodes.iter().find(|node| node.id() == elected).ok_or("the leader is not one of the nodes")?;
-        Ok(TypedNodes { leader: leader.typed()?, nodes })
+        let nodes = Nodes::start(settings, S::configure).await?;
+        Ok(TypedNodes { leader: nodes.leader().typed()?, nodes, setup: PhantomData })
     }
 
     fn client(&self) -> TypedHandle<Sum> {
         self.leader.clone()
     }
 
-    async fn write(client: &TypedHandle<Sum>, command: Bytes) -> Result<(), Failure> {
-        if HAS_SESSIONS { Ok(client.propose(command).await?) } else { Ok(client.propose_at_most_once(command).await?) }
+    async fn request(client: &TypedHandle<Sum>, command: Bytes) -> Result<(), Failure> {
+        if S::HAS_SESSIONS {
+            Ok(client.propose(command).await?)
+        } else {
+            Ok(client.propose_at_most_once(command).await?)
+        }
     }
 
     async fn stop(self) {
-        let [first, second, third] = &self.nodes;
-        tokio::join!(first.shutdown(), second.shutdown(), third.shutdown());
+        self.nodes.stop().await;
     }
 }
