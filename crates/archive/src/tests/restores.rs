@@ -173,7 +173,6 @@ async fn busy_leader_uploads_before_its_followers_have_to_compact() {
     for _ in 0..51 {
         try_join_all((0..1000).map(|_| node.propose(""))).await.unwrap();
     }
-    let before = node.applied_index();
     sleep(3 * SECOND).await;
-    assert!(node.archive_status().unwrap().restorable.unwrap().0 + 2000 > before.0);
+    assert!(node.archive_status().unwrap().restorable.unwrap().0 >= 50_000);
 }
