@@ -40,7 +40,7 @@ enum Request {
     Get,
 }
 
-/// What one request costs three nodes and its client.
+/// The cost of one request, for three nodes and the client together.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     instructions: f64,

@@ -27,7 +27,7 @@ impl TypedMachine for Sum {
     }
 }
 
-/// Where a node and its state machine run, and how clients propose.
+/// A choice of threads for the nodes and state machines, and of the API that clients use.
 pub(super) trait Setup: Send + 'static {
     /// Whether commands take effect exactly once.
     const HAS_SESSIONS: bool = true;

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{command::Flags, data::Changes};
 
-/// [Cost](cpu) above which a procedure is long. It is that of copying about 15,000 elements.
+/// [Cost](cpu) above which a procedure is long. The work up to this cost is then done twice.
 const SHORT_COST_MAX: usize = 10 * cpu::BUDGET;
 /// Attempts after which a long procedure runs on the executor's thread, because it keeps reading other keys.
 const LONG_ATTEMPTS_MAX: u32 = 3;
@@ -46,7 +46,7 @@ pub(super) fn budget(job: &Job) -> Option<usize> {
         || job.verdict.is_some()
         || job.invocation.waiter.is_some()
         || job.invocation.has_command(|spec| spec.has(Flags::SCRIPTING));
-    // The simulator needs small collections on both threads.
+    // With the simulator's limits, every other procedure is long even on small collections.
     let small = if job.order.once.sequence.is_multiple_of(2) { 10_000 } else { SHORT_COST_MAX };
     (!is_bound && job.attempts < LONG_ATTEMPTS_MAX).then(|| limit(SHORT_COST_MAX, small))
 }
