@@ -139,7 +139,6 @@ pub(crate) fn check_long_failure(
     let has_working_majority = [LeaderMtu, FollowerMtu, LeaderDisk, FollowerDisk].contains(&failure);
     ensure!(is_any_served || !has_working_majority || !is_prompt, "no node accepts writes during {failure:?}");
     cluster.wait_until_serving();
-    // A successful write ends the warning about failed ones.
     for host in (1..=shape.nodes).filter(|host| shape.without_redis != Some(*host)) {
         eventually("a node serves its clients again", || request(clients, host));
     }

@@ -18,7 +18,9 @@ impl EventLoop {
         match outcome {
             Ok(_) if self.has_failed_writes && pending.write_age(now).is_some() => {
                 self.has_failed_writes = false;
-                self.state.symptoms.lock().failed_writes = None;
+                // A success does not end a lasting failure: with a wrong MTU, each new leader commits small writes.
+                let limit = self.state.stall_limit();
+                self.state.symptoms.lock().failed_writes.take_if(|streak| !streak.has_lasted(limit));
             }
             Err(RequestError::Unknown | RequestError::Rejected(RejectReason::NotLeader { .. })) => {
                 self.note_failed_write(now, pending);

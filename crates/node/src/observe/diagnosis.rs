@@ -129,7 +129,7 @@ pub enum ProblemKind {
     ReadsFailing,
     /// The node cannot authenticate clients yet. Only servers report this.
     UsersUnknown,
-    /// Writes through this node keep timing out.
+    /// Writes through this node keep timing out. This is reported until none has for 30 s.
     WritesFailing,
     /// The node is repairing corrupt log entries.
     LogDamaged,

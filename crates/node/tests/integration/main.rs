@@ -3,6 +3,7 @@
 
 mod carrier;
 mod common;
+mod diagnosis;
 mod discover;
 mod disk;
 mod external;
