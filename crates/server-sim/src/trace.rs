@@ -5,7 +5,7 @@ use std::{cell::Cell, collections::BTreeMap, fmt, io, panic, process};
 use parking_lot::Mutex;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 
-use crate::{os, workloads::Name};
+use crate::{os, probes, workloads::Name};
 
 /// Precedes the reason for a failure.
 pub(crate) const VIOLATION: &str = " VIOLATION ";
@@ -82,7 +82,11 @@ pub(crate) fn start() {
             eprintln!("{VIOLATION}the simulator has {panic}");
             process::abort();
         }
-        violation(panic.to_string().replace('\n', " "))
+        let panic = panic.to_string().replace('\n', " ");
+        if probes::has_outlived_runtime() && panic.contains("being shutdown") {
+            return note("a held task ended with its runtime");
+        }
+        violation(panic)
     }));
 }
 
