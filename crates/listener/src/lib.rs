@@ -37,6 +37,7 @@ pub use self::{
 #[doc(hidden)]
 pub mod internal {
     pub mod probes;
+    pub mod wake_gate;
 }
 
 /// Maximum number of sockets that a port holds beyond its connection limit, for clients being rejected or evicted.

@@ -13,7 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::Account;
+use crate::{Account, internal::wake_gate::gated};
 
 /// Maximum number of evicted connections that are still closing. They do not count toward the connection limit.
 pub(crate) const EVICTED_MAX: usize = 8;
@@ -145,7 +145,7 @@ impl Slots {
             let Some(account) = account else { return connection.await };
             tokio::select! {
                 biased;
-                () = account.wait_for_cut_off() => {}
+                () = gated(account.wait_for_cut_off()) => {}
                 () = connection => {}
             }
         });

@@ -3,6 +3,7 @@
 
 use std::{pin::pin, time::Duration};
 
+use coracle_listener::internal::wake_gate::gated;
 use hyper_util::server::graceful::GracefulConnection;
 use tokio::time;
 
@@ -23,8 +24,8 @@ pub(super) async fn serve<C: GracefulConnection>(
     tokio::select! {
         biased;
         ended = &mut connection => return ended,
-        () = activity.closing() => {}
-        () = stop => {
+        () = gated(activity.closing()) => {}
+        () = gated(stop) => {
             activity.close();
             connection.as_mut().graceful_shutdown();
             return connection.await;

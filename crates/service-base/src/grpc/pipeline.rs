@@ -20,6 +20,7 @@ use coracle::{
     client::status,
     level::{Error, Result},
 };
+use coracle_listener::internal::wake_gate::{WakeGate, gated};
 use futures_util::{Stream, StreamExt, future::BoxFuture};
 use tokio::{sync::watch, time::Instant};
 use tonic::{Request, Status, codegen::BoxStream};
@@ -66,6 +67,7 @@ pub(super) trait Executor: Unpin {
 /// Turns batches of calls into batches of replies.
 pub(super) struct PipelineStream<E: Executor> {
     calls: BoxStream<Vec<E::Call>>,
+    calls_gate: WakeGate,
     executor: E,
     limits: ApiLimits,
     quota: StreamQuota,
@@ -116,6 +118,7 @@ impl<E: Executor> PipelineStream<E> {
         let quota = StreamQuota::open(request.extensions()).map_err(|error| status::from_error(&error))?;
         Ok(PipelineStream {
             calls: Box::pin(request.into_inner()),
+            calls_gate: WakeGate::default(),
             executor,
             limits,
             quota,
@@ -126,12 +129,12 @@ impl<E: Executor> PipelineStream<E> {
             queued: VecDeque::new(),
             queued_bytes: 0,
             end: None,
-            stopping: Box::pin(async move {
+            stopping: Box::pin(gated(async move {
                 tokio::select! {
                     () = stopped(&mut stopping) => {}
                     () = closing => {}
                 }
-            }),
+            })),
             is_stopping: false,
         })
     }
@@ -146,7 +149,7 @@ impl<E: Executor> PipelineStream<E> {
             if self.end.is_some() || !self.has_room() {
                 break;
             }
-            match self.calls.poll_next_unpin(cx) {
+            match self.calls_gate.poll(cx, |cx| self.calls.poll_next_unpin(cx)) {
                 Poll::Ready(Some(Ok(calls))) => self.accept(calls),
                 // The details tell the client that all accepted calls are answered.
                 Poll::Ready(Some(Err(status))) => self.end = Some(End::Rejected(explain(status))),
