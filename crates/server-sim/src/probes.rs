@@ -17,7 +17,6 @@ use coracle_replica::internal::probes as replica;
 use coracle_storage::internal::simulator::{self, Bug, Gap, Mark, Probe, Recheck, Simulator};
 use coracle_storage_redb::internal::probes as redb;
 use fastrand::Rng;
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -169,25 +168,23 @@ impl Probes {
 }
 
 thread_local! {
-    static HAS_OUTLIVED_RUNTIME: Cell<bool> = const { Cell::new(false) };
+    static HAS_LEFT_WORKER: Cell<bool> = const { Cell::new(false) };
 }
 
 fn block(wait: impl FnOnce()) {
     // A blocked worker would also stall the tasks and the I/O that are meant to overtake it.
     if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
         block_in_place(wait);
-        // A runtime that has shut down cancels new tasks at once.
-        let is_shut_down = tokio::spawn(async {}).now_or_never().is_some_and(|task| task.is_err());
-        HAS_OUTLIVED_RUNTIME.set(is_shut_down);
+        HAS_LEFT_WORKER.set(true);
     } else {
         wait();
     }
 }
 
-/// Returns whether this thread's runtime shut down while the thread was held, so that its timers panic. That cannot
-/// happen outside the simulator, where a shutdown waits for running tasks.
-pub(crate) fn has_outlived_runtime() -> bool {
-    HAS_OUTLIVED_RUNTIME.get()
+/// Returns whether a hold has handed this thread's worker to another thread. The runtime can then shut down under the
+/// held task, whose timers panic. In production, a shutdown waits for running tasks.
+pub(crate) fn has_left_worker() -> bool {
+    HAS_LEFT_WORKER.get()
 }
 
 impl Simulator for Probes {

@@ -83,7 +83,7 @@ pub(crate) fn start() {
             process::abort();
         }
         let panic = panic.to_string().replace('\n', " ");
-        if probes::has_outlived_runtime() && panic.contains("being shutdown") {
+        if probes::has_left_worker() && panic.contains("being shutdown") {
             return note("a held task ended with its runtime");
         }
         violation(panic)

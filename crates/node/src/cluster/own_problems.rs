@@ -89,14 +89,13 @@ impl SharedNodeState {
     /// Returns the warnings about this node, which still counts toward a quorum.
     pub(crate) fn warnings(&self) -> Vec<Problem> {
         let sync_time = self.meter.write_time();
-        let limit = self.stall_limit();
         let symptoms = self.symptoms.lock();
         let has_written = symptoms.written.is_some_and(|(_, at)| at.elapsed() < REPORTED_FOR);
         let slow_disk = (has_written && sync_time > SYNC_TIME_MAX).then(|| {
             let cause = format!("slow disk: recent log syncs took up to {} ms", sync_time.as_millis());
             Problem::warning(ProblemKind::SlowDisk, cause, "Use a faster disk: syncs delay writes and elections.")
         });
-        let writes = symptoms.failed_writes.filter(|streak| streak.has_lasted(limit)).map(|_| {
+        let writes = symptoms.writes_failing_at.filter(|at| at.elapsed() < EVIDENCE_AGE_MAX).map(|_| {
             let step = "Check the leader's load, and that packets of full size reach it (MTU).";
             Problem::warning(ProblemKind::WritesFailing, "writes through this node keep timing out", step)
         });

@@ -18,9 +18,7 @@ impl EventLoop {
         match outcome {
             Ok(_) if self.has_failed_writes && pending.write_age(now).is_some() => {
                 self.has_failed_writes = false;
-                // A success does not end a lasting failure: with a wrong MTU, each new leader commits small writes.
-                let limit = self.state.stall_limit();
-                self.state.symptoms.lock().failed_writes.take_if(|streak| !streak.has_lasted(limit));
+                self.state.symptoms.lock().failed_writes = None;
             }
             Err(RequestError::Unknown | RequestError::Rejected(RejectReason::NotLeader { .. })) => {
                 self.note_failed_write(now, pending);
@@ -29,12 +27,36 @@ impl EventLoop {
         }
     }
 
-    /// Records a request that has timed out or was canceled, if it is a write. A missing leader is another problem.
+    /// Records a request that has timed out or was canceled, if it is a write.
     pub(super) fn note_failed_write(&mut self, now: Time, pending: &PendingRequest) {
-        if pending.write_age(now).is_some_and(|age| age >= WRITE_WAIT_MIN) && self.replica.raft().leader().is_some() {
-            self.has_failed_writes = true;
-            let failed = &mut self.state.symptoms.lock().failed_writes;
-            *failed = Some(Streak::extend(*failed));
+        if is_overdue_write(pending, now) {
+            self.extend_failed_writes();
+        }
+    }
+
+    /// Counts writes that keep waiting as failed, since their callers may have no timeout.
+    pub(super) fn note_waiting_writes(&mut self, now: Time) {
+        if now.since(self.writes_checked_at) < WRITE_WAIT_MIN {
+            return;
+        }
+        self.writes_checked_at = now;
+        if self.pending.values().any(|pending| is_overdue_write(pending, now)) {
+            self.extend_failed_writes();
+        }
+    }
+
+    fn extend_failed_writes(&mut self) {
+        // A missing leader is another problem.
+        if self.replica.raft().leader().is_none() {
+            return;
+        }
+        self.has_failed_writes = true;
+        let limit = self.state.stall_limit();
+        let mut symptoms = self.state.symptoms.lock();
+        let streak = Streak::extend(symptoms.failed_writes);
+        symptoms.failed_writes = Some(streak);
+        if streak.has_lasted(limit) {
+            symptoms.writes_failing_at = Some(Instant::now());
         }
     }
 
@@ -47,4 +69,8 @@ impl EventLoop {
         tracing::warn!("{}", own_problems::replication_stalled());
         self.state.symptoms.lock().stalled_at = Some(Instant::now());
     }
+}
+
+fn is_overdue_write(pending: &PendingRequest, now: Time) -> bool {
+    pending.write_age(now).is_some_and(|age| age >= WRITE_WAIT_MIN)
 }

@@ -129,7 +129,7 @@ pub enum ProblemKind {
     ReadsFailing,
     /// The node cannot authenticate clients yet. Only servers report this.
     UsersUnknown,
-    /// Writes through this node keep timing out. This is reported until none has for 30 s.
+    /// Writes through this node keep timing out. The warning clears 30 s after they recover.
     WritesFailing,
     /// The node is repairing corrupt log entries.
     LogDamaged,

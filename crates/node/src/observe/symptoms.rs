@@ -19,7 +19,11 @@ pub(crate) struct Symptoms {
     pub(crate) followers: BTreeMap<NodeId, Wait>,
     /// Members for which this leader has stopped keeping its log, and whether that was due to low disk space.
     pub(crate) abandoned: BTreeMap<NodeId, bool>,
+    /// Overdue writes since the last successful one.
     pub(crate) failed_writes: Option<Streak>,
+    /// The last time that `failed_writes` had lasted too long. A success does not clear it, because with a wrong MTU,
+    /// each new leader commits a few small writes.
+    pub(crate) writes_failing_at: Option<Instant>,
     /// The error from the latest read check, if it failed, and its time.
     pub(crate) failed_read: Option<(String, Instant)>,
     /// The durable index, and the time at which it last changed.

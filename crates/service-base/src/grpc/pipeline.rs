@@ -67,6 +67,7 @@ pub(super) trait Executor: Unpin {
 /// Turns batches of calls into batches of replies.
 pub(super) struct PipelineStream<E: Executor> {
     calls: BoxStream<Vec<E::Call>>,
+    /// Most polls are for replies, and need not pass through the request decoder.
     calls_gate: WakeGate,
     executor: E,
     limits: ApiLimits,
