@@ -139,7 +139,7 @@ impl Client {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(Failure::Error(Error::Closed))) => break,
                 Ok(Err(Failure::Error(error))) => return Err(error),
-                Ok(Err(Failure::NotSent(_) | Failure::NoResponse(_))) | Err(_) => {}
+                Ok(Err(Failure::NotSent(_) | Failure::NoResponse(_) | Failure::Refused(_))) | Err(_) => {}
             }
             time::sleep(backoff.next_pause().min(left)).await;
         }

@@ -144,7 +144,7 @@ impl OpenWatch {
     fn error(&self, status: &Status) -> Error {
         match Failure::from_status(status) {
             Failure::Error(error) => error,
-            Failure::NotSent(why) | Failure::NoResponse(why) => {
+            Failure::NotSent(why) | Failure::NoResponse(why) | Failure::Refused(why) => {
                 Error::Unavailable(format!("the watch on {} was interrupted: {why}", self.node.address))
             }
         }

@@ -37,7 +37,7 @@ impl Backup {
             Ok(piece) => Ok(piece.map(|piece| piece.data)),
             Err(status) => Err(match Failure::from_status(&status) {
                 Failure::Error(error) => error,
-                Failure::NotSent(why) | Failure::NoResponse(why) => {
+                Failure::NotSent(why) | Failure::NoResponse(why) | Failure::Refused(why) => {
                     Error::Unavailable(format!("the backup from {} was interrupted: {why}", self.node.address))
                 }
             }),

@@ -38,6 +38,8 @@ pub(crate) enum Failure {
     NotSent(String),
     /// The connection broke or timed out, so the request may have taken effect.
     NoResponse(String),
+    /// The node's release cannot serve the request, but another node's may. The request had no effect.
+    Refused(String),
 }
 
 impl From<Status> for Failure {
@@ -75,7 +77,7 @@ impl Failure {
     pub(crate) fn has_unknown_outcome(&self) -> bool {
         match self {
             Failure::Error(error) => error.has_unknown_outcome(),
-            Failure::NotSent(_) => false,
+            Failure::NotSent(_) | Failure::Refused(_) => false,
             Failure::NoResponse(_) => true,
         }
     }
@@ -85,7 +87,7 @@ impl Failure {
         match self {
             Failure::Error(Error::Unknown(_)) | Failure::NoResponse(_) => kind != RequestKind::NonIdempotent,
             // Another node may be running.
-            Failure::Error(Error::Closed) | Failure::NotSent(_) => true,
+            Failure::Error(Error::Closed) | Failure::NotSent(_) | Failure::Refused(_) => true,
             Failure::Error(error) => error.is_retryable(),
         }
     }
@@ -93,7 +95,7 @@ impl Failure {
     pub(crate) fn reason(&self) -> String {
         match self {
             Failure::Error(error) => error.to_string(),
-            Failure::NotSent(reason) | Failure::NoResponse(reason) => reason.clone(),
+            Failure::NotSent(reason) | Failure::NoResponse(reason) | Failure::Refused(reason) => reason.clone(),
         }
     }
 }
@@ -107,7 +109,7 @@ pub(crate) fn is_denied(error: &Error) -> bool {
 pub(crate) fn read_error(failure: Failure) -> Error {
     match failure {
         Failure::Error(error) => error,
-        Failure::NotSent(reason) | Failure::NoResponse(reason) => Error::Unavailable(reason),
+        Failure::NotSent(reason) | Failure::NoResponse(reason) | Failure::Refused(reason) => Error::Unavailable(reason),
     }
 }
 

@@ -231,8 +231,9 @@ impl Inner {
                 Err(error) => (error.endpoint, error.failure),
                 Ok(()) => {
                     let endpoint = self.choose(&target);
-                    // A request for one node must wait for it, whichever node leads.
-                    let may_move = !matches!(target, Target::Node(_));
+                    // A request for one node must wait for it, whichever node leads. So must a request that the leader
+                    // may have refused.
+                    let may_move = !matches!(target, Target::Node(_)) && !history.was_refused;
                     match self.attempt(kind, may_move, deadline, &endpoint, attempt(Arc::clone(&endpoint))).await {
                         Ok(response) => return Ok(response),
                         Err(failure) => (endpoint, failure),
@@ -326,7 +327,7 @@ impl Inner {
     /// Returns the error for a call whose last attempt failed with `failure`. `timed_out` is set if only the deadline
     /// prevented another attempt.
     fn final_error(&self, endpoint: &Endpoint, failure: Failure, history: History, timed_out: bool) -> Error {
-        let History { may_have_taken_effect, no_space } = history;
+        let History { may_have_taken_effect, no_space, .. } = history;
         // If all disks are full, there is no leader, and the last failure may be a mere timeout. The earlier one
         // explains more.
         let no_space = no_space.filter(|_| timed_out && !matches!(failure, Failure::Error(Error::NoSpace(_))));
@@ -366,10 +367,11 @@ pub(crate) fn backoff() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(250))
 }
 
-/// Earlier attempts' results that matter for a call's final error.
+/// Earlier attempts' results that matter for a call's next attempt or final error.
 #[derive(Default)]
 struct History {
     may_have_taken_effect: bool,
+    was_refused: bool,
     /// The last out-of-space failure, with the node's address.
     no_space: Option<String>,
 }
@@ -378,6 +380,7 @@ impl History {
     fn record(&mut self, kind: RequestKind, endpoint: &Endpoint, failure: &Failure) {
         let is_read = matches!(kind, RequestKind::Read | RequestKind::SlowRead);
         self.may_have_taken_effect |= !is_read && failure.has_unknown_outcome();
+        self.was_refused |= matches!(failure, Failure::Refused(_));
         if let Failure::Error(Error::NoSpace(_)) = failure {
             self.no_space = Some(format!("from {}: {}", endpoint.address, failure.reason()));
         }

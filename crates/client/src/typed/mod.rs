@@ -209,7 +209,7 @@ impl Machine {
                 // A node that is down never refuses.
                 let is_last = known.iter().all(|node| refusals.contains(&node.address))
                     || refusals.len() >= REFUSALS_PER_NODE_MAX * known.len();
-                Err(Failure::Error(if is_last { Error::Unsupported(why) } else { Error::Unavailable(why) }))
+                Err(if is_last { Failure::Error(Error::Unsupported(why)) } else { Failure::Refused(why) })
             }
         };
         inner.call(kind, target, attempt).await

@@ -231,6 +231,39 @@ async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_afte
     assert!(matches!(outcome, Err(TypedError::Unknown(_))), "{outcome:?}");
 }
 
+/// A state machine whose only command needs its release's version.
+#[derive(Default, Serialize, Deserialize)]
+struct Release<const VERSION: u32>;
+
+impl<const VERSION: u32> TypedMachine for Release<VERSION> {
+    const VERSION: u32 = VERSION;
+    type Command = ();
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, (): (), _: &mut ApplyContext) {}
+
+    fn query(&self, (): ()) {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_command_gets_a_definite_error_while_the_leader_runs_the_old_release() {
+    let cluster = TestCluster::start_with(3, |index, builder| {
+        let builder = builder.state_machine_name("counter");
+        match index {
+            0 => builder.state_machine(Typed::new(Release::<1>)).leader_priority(1),
+            _ => builder.state_machine(Typed::new(Release::<2>)),
+        }
+    })
+    .await;
+    cluster.wait_until("the old node to lead", async || cluster.leader().await == 0).await;
+    let builder = |index| if index == 0 { grpc().typed::<Release<1>>() } else { grpc().typed::<Release<2>>() };
+    let servers = serve_all(&cluster, builder).await;
+    let outcome = counter::<Release<2>>(&servers, patient()).propose(()).await;
+    assert!(matches!(outcome, Err(TypedError::UnsupportedVersion { .. })), "{outcome:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn c34_large_reply_is_fetched_and_an_oversized_one_reports_its_effect() {
     let cluster = TestCluster::start_with(1, typed).await;
