@@ -20,7 +20,7 @@ pub(super) fn fault(member: NodeId, check: Option<&MemberCheck>, lag: Option<Lag
     let reported = check.and_then(|check| check.report.as_ref()?.fault.as_ref());
     let problem = if check.is_some_and(MemberCheck::is_unreachable) {
         let step = format!(
-            "Check the network, and restart that node if it is down. If its data is lost, run `coracle leave {member}` and start an empty node with `--join`."
+            "Check the network, and restart that node if it is down. If its data is lost and the others have a quorum, run `coracle leave {member}` and start an empty node with `--join`."
         );
         Problem::warning(ProblemKind::MemberUnreachable, format!("{member} is unreachable"), step)
     } else if let Some(cause) = reported {

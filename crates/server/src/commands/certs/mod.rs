@@ -256,6 +256,8 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
     let addresses: Vec<String> = args.hosts.iter().map(Hosts::address).collect();
     // Without --peers, each node would bootstrap a cluster of its own.
     let peers = if addresses.len() > 1 { format!(" --peers {}", addresses.join(",")) } else { String::new() };
+    // A user's certificate works only on a client port with TLS.
+    let api_tls = if args.users.is_empty() { "" } else { " --api-tls" };
     let mut commands = Vec::new();
     for subject in subjects(args) {
         let TlsFiles { ca, certificate, key } = files_of(&args.dir, &subject.file_name());
@@ -263,7 +265,9 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
         let certificate = certificate.display();
         let key = key.display();
         let (owner, command) = match subject {
-            Subject::Node(hosts) => (hosts.0.join(" and "), format!("coracle serve {}{peers}", hosts.address())),
+            Subject::Node(hosts) => {
+                (hosts.0.join(" and "), format!("coracle serve {}{peers}{api_tls}", hosts.address()))
+            }
             Subject::User(name) => {
                 let add = format!("coracle user add {name} --role ROLE --certificate");
                 (format!("user {name}"), format!("{add}\ncoracle status"))

@@ -85,6 +85,7 @@ fn printed_commands_are_valid() {
     let commands: Vec<&str> = summary.lines().filter(|line| line.starts_with("coracle ")).collect();
     // A new user does not exist yet, so `user change` would fail.
     assert!(commands.len() == 3 && commands[1].starts_with("coracle user add ada "), "{summary}");
+    assert!(commands[0].contains(" --api-tls "), "the user's commands connect with TLS: {summary}");
     for command in commands {
         Cli::try_parse_from(command.split_whitespace()).unwrap();
     }

@@ -199,7 +199,7 @@ impl From<ArchiveError> for Failure {
             ArchiveError::Unreachable { target: Until::Latest, .. } => Failure::new(Code::NotFound, text)
                 .hint("The last writes have no snapshot yet, or objects are missing. Run `coracle archive verify`."),
             ArchiveError::Unreachable { .. } => Failure::new(Code::NotFound, text)
-                .hint("Pass a time or a revision in that range to --until. If nothing was written since, use `--until latest`."),
+                .hint("Pass a time or a revision in that range to --until, or wait for the next upload. If nothing was written since, use `--until latest`."),
             ArchiveError::UnknownTime { .. } => {
                 Failure::new(Code::NotFound, text).hint("Pass one of those indexes, or another time, to --until.")
             }
