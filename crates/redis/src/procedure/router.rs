@@ -53,6 +53,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(6);
 const TIME_PER_KIB: Duration = Duration::from_millis(6);
 /// Minimum interval between probes to the same leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time before a forwarded procedure's timeout during which the leader is asked whether it still has an executor.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
 /// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs locally.
 pub(super) const FORWARDED_BYTES_MAX: usize = 4 << 20;
 /// Flag that marks a pipeline call number as a signal.
@@ -75,6 +77,8 @@ pub(super) struct Router {
     executor: OnceLock<Option<ExecutorHandle>>,
     /// The last term whose leader has confirmed that it has an executor.
     serving: Arc<AtomicU64>,
+    /// Time of the last such confirmation.
+    confirmed_at: Mutex<Option<Instant>>,
     /// The last probe's term and time.
     probed: Mutex<Option<(u64, Instant)>>,
     /// Notified when a procedure is forwarded.
@@ -105,6 +109,7 @@ impl Router {
             accounts: Mutex::default(),
             executor: OnceLock::new(),
             serving: Arc::default(),
+            confirmed_at: Mutex::new(None),
             probed: Mutex::new(None),
             forwarded: Notify::new(),
             was_probed: Notify::new(),
@@ -155,7 +160,10 @@ impl Router {
         let Leadership { term, is_leader } = self.replica.leadership();
         match message::decode(data) {
             Ok(Message::Probe) => self.answer_probe(is_leader.then_some(term)),
-            Ok(Message::Serving(term)) => drop(self.serving.fetch_max(term, Ordering::Relaxed)),
+            Ok(Message::Serving(term)) => {
+                self.serving.fetch_max(term, Ordering::Relaxed);
+                *self.confirmed_at.lock() = Some(Instant::now());
+            }
             Ok(Message::Order(sent_in, order)) if is_leader && sent_in == term => self.accept(order, author, term),
             Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
             Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
@@ -187,7 +195,8 @@ impl Router {
 
     fn answer_probe(&self, led_term: Option<u64>) {
         self.was_probed.notify_one();
-        let Some(term) = led_term else { return };
+        let has_failed_to_start = self.executor.get().is_some_and(Option::is_none);
+        let Some(term) = led_term.filter(|_| !has_failed_to_start) else { return };
         let kv = self.kv.clone();
         let hub = self.services.hub.clone();
         tokio::spawn(async move {
@@ -239,12 +248,19 @@ impl Router {
     fn check_forwarded(&self) -> bool {
         let forwarded = self.tickets.forwarded();
         let term = self.replica.leadership().term;
+        let now = Instant::now();
         for (key, (sent_term, deadline)) in &forwarded {
             if *sent_term == term {
-                if Instant::now() < *deadline {
+                if now + CONFIRMATION_TIME >= *deadline {
+                    self.probe(term);
+                }
+                if now < *deadline {
                     continue;
                 }
-                self.serving.store(0, Ordering::Relaxed);
+                // The leader may be holding the procedure for a long one, which would start again if it ran here.
+                if self.confirmed_at.lock().is_none_or(|at| now - at > CONFIRMATION_TIME) {
+                    self.serving.store(0, Ordering::Relaxed);
+                }
             }
             probes::FORWARDED_PROCEDURE_RESENT.reach();
             self.tickets.fail(*key, true, Error::Unknown("the leader changed or did not respond".to_owned()));
@@ -265,12 +281,17 @@ impl Router {
         if is_leader || self.serving.load(Ordering::Relaxed) == term {
             return (!is_leader).then_some(term);
         }
+        self.probe(term);
+        None
+    }
+
+    /// Asks the leader whether it has an executor, unless this node has just done so.
+    fn probe(&self, term: u64) {
         let mut probed = self.probed.lock();
         if probed.is_none_or(|(probed, at)| probed != term || at.elapsed() >= PROBE_INTERVAL) {
             *probed = Some((term, Instant::now()));
             self.send(&Message::Probe);
         }
-        None
     }
 
     fn execute(&self, job: Job) {

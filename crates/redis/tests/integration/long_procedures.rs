@@ -1,8 +1,12 @@
 //! Procedures that run beside the executor because they take long.
 
-use std::{net::SocketAddr, sync::Arc, thread};
+use std::{net::SocketAddr, sync::Arc, thread, time::Duration};
 
-use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::Semaphore,
+    time::{self, timeout},
+};
 
 use crate::{
     common::{Client, DEADLINE},
@@ -22,7 +26,10 @@ struct Paused {
 
 impl Paused {
     async fn start() -> Paused {
-        let (node, address) = Follower::start().await;
+        Paused::on(Follower::start().await).await
+    }
+
+    async fn on((node, address): (Follower, SocketAddr)) -> Paused {
         let mut client = Client::connect(address).await;
         for field in 0..FIELDS {
             assert_eq!(client.ask_long(&format!("HSET big {field}"), ["v".repeat(512 << 10)]).await, ":1");
@@ -70,6 +77,24 @@ async fn c34_copy_delays_only_writes_to_its_keys_and_its_own_connection() {
     places.sort();
     assert_eq!(places, [":2", ":3"]);
     assert_eq!(other.ask("HLEN copy").await, format!(":{FIELDS}"), "a second attempt would include the new field");
+}
+
+#[tokio::test]
+async fn followers_write_waits_for_a_copy_beyond_the_timeout_for_forwarding() {
+    let [leader, (_follower, address)] = Follower::start_pair().await;
+    let paused = Paused::on(leader).await;
+    let mut copier = paused.copy("COPY big copy\r\n").await;
+    let mut writer = Client::connect(address).await;
+    paused.node.wait_for_run(writer.send("HSET big new 1\r\n")).await;
+    time::pause();
+    time::sleep(Duration::from_secs(7)).await;
+    time::resume();
+    let mut other = Client::connect(address).await;
+    assert_eq!(other.ask("RPUSH order other").await, ":1");
+    assert_eq!(other.ask("HLEN big").await, format!(":{FIELDS}"), "the follower has run the write itself");
+    paused.gate.close();
+    assert_eq!([copier.reply().await, writer.reply().await], [":1", ":1"]);
+    assert_eq!(other.ask("HLEN copy").await, format!(":{FIELDS}"));
 }
 
 #[tokio::test]
