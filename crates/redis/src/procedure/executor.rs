@@ -186,6 +186,7 @@ impl Executor {
                         self.turns.leave(waiter);
                         self.departed.insert(waiter);
                     }
+                    Ok(Event::Ping(pong)) => _ = pong.send(()),
                     Ok(Event::Answer(number, answer)) => self.settle(number, answer),
                     Err(mpsc::TryRecvError::Empty) => break,
                     Err(mpsc::TryRecvError::Disconnected) => return,
@@ -264,7 +265,7 @@ impl Executor {
         })
     }
 
-    fn execute(&mut self, job: Job) {
+    fn execute(&mut self, mut job: Job) {
         match job.invocation.waiter {
             Some(_) if probes::POP_OUTLIVES_CLIENT.is_on() => {}
             // After a leader change, a client's departure may not reach this node.
@@ -276,6 +277,10 @@ impl Executor {
             // The popped element's client may give up while this job runs.
             None if self.has_pop => self.submit(),
             _ => {}
+        }
+        if job.long_reads.is_some() && self.completed.contains(&job.key()) {
+            // Its node has resent it during the first run, whose reply the session returns instead of this error.
+            job.verdict = Some(Err(Error::Conflict));
         }
         let is_long = job.long_reads.is_some() && long::budget(&job).is_some();
         if self.long.blocks(&job) || is_long && self.long.is_running() {

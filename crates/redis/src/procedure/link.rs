@@ -21,7 +21,7 @@ use coracle_kv::{
 };
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::task::AbortHandle;
+use tokio::{sync::oneshot, task::AbortHandle};
 
 use super::{job::Job, message::TicketKey, tickets::Tickets};
 use crate::data::Block;
@@ -37,6 +37,8 @@ pub(super) enum Event {
     },
     /// The blocked client with this ID has stopped waiting.
     Left(u64),
+    /// A request to show that the executor is responsive.
+    Ping(oneshot::Sender<()>),
     /// The answer to the entry with this number. It arrives before any job that its client sends in response.
     Answer(u64, Result<WriteResponse>),
 }

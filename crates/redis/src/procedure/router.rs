@@ -28,7 +28,7 @@ use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::{
     runtime,
-    sync::{Notify, broadcast::error::RecvError},
+    sync::{Notify, broadcast::error::RecvError, oneshot},
     time::{Instant, sleep_until},
 };
 
@@ -195,14 +195,22 @@ impl Router {
 
     fn answer_probe(&self, led_term: Option<u64>) {
         self.was_probed.notify_one();
-        let has_failed_to_start = self.executor.get().is_some_and(Option::is_none);
-        let Some(term) = led_term.filter(|_| !has_failed_to_start) else { return };
+        let Some(term) = led_term else { return };
+        let (ping, pong) = oneshot::channel();
+        // An executor that has failed or hangs confirms nothing.
+        let is_started = self.executor.get().is_some();
+        if is_started {
+            self.send_event(Event::Ping(ping));
+        }
         let kv = self.kv.clone();
         let hub = self.services.hub.clone();
         tokio::spawn(async move {
             // Procedures need the settings, which a node without a port has only now begun to load.
             hub.wait_until_loaded().await;
-            kv.update(WriteRequest::Signal(message::encode(&Message::Serving(term))), None).await
+            if !is_started || pong.await.is_ok() {
+                // The follower probes again if this fails.
+                let _ = kv.update(WriteRequest::Signal(message::encode(&Message::Serving(term))), None).await;
+            }
         });
     }
 
@@ -257,7 +265,7 @@ impl Router {
                 if now < *deadline {
                     continue;
                 }
-                // The leader may be holding the procedure for a long one, which would start again if it ran here.
+                // The leader may be holding the procedure behind a long one, which running it here would restart.
                 if self.confirmed_at.lock().is_none_or(|at| now - at > CONFIRMATION_TIME) {
                     self.serving.store(0, Ordering::Relaxed);
                 }

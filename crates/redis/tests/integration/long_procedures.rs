@@ -1,6 +1,14 @@
 //! Procedures that run beside the executor because they take long.
 
-use std::{net::SocketAddr, sync::Arc, thread, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use tokio::{
     runtime::Handle,
@@ -86,9 +94,7 @@ async fn followers_write_waits_for_a_copy_beyond_the_timeout_for_forwarding() {
     let mut copier = paused.copy("COPY big copy\r\n").await;
     let mut writer = Client::connect(address).await;
     paused.node.wait_for_run(writer.send("HSET big new 1\r\n")).await;
-    time::pause();
-    time::sleep(Duration::from_secs(7)).await;
-    time::resume();
+    pass_forwarding_timeout(address).await;
     let mut other = Client::connect(address).await;
     assert_eq!(other.ask("RPUSH order other").await, ":1");
     assert_eq!(other.ask("HLEN big").await, format!(":{FIELDS}"), "the follower has run the write itself");
@@ -114,4 +120,59 @@ async fn c33_procedure_behind_a_copy_sees_its_rows_although_the_replica_lags() {
     paused.node.fall_behind().await;
     paused.gate.close();
     assert_eq!([copier.reply().await, copier.reply().await], [":1", ":0"]);
+}
+
+#[tokio::test]
+async fn resent_copy_runs_once() {
+    let [leader, (_follower, address)] = Follower::start_pair().await;
+    let paused = Paused { address, ..Paused::on(leader).await };
+    let mut copier = paused.copy("COPY big copy REPLACE\r\n").await;
+    pass_forwarding_timeout(address).await;
+    // The executor has received the second copy once it answers this.
+    assert_eq!(Client::connect(address).await.ask("LPOP nothing").await, "nil");
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counted = reads.clone();
+    paused.node.on_read(move |key| {
+        if key == b"big" && thread::current().name() == Some("redis-long") {
+            counted.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    paused.gate.close();
+    assert_eq!(copier.reply().await, ":1");
+    // This would wait for a second run.
+    assert_eq!(copier.ask("HSET copy new 1").await, ":1");
+    let after_pause = reads.swap(0, Ordering::Relaxed);
+    assert_eq!(copier.ask("COPY big copy REPLACE").await, ":1");
+    let whole_run = reads.load(Ordering::Relaxed);
+    assert!(after_pause < whole_run, "{after_pause} reads after the pause, and {whole_run} in a whole run");
+}
+
+#[tokio::test]
+async fn follower_runs_its_procedures_while_the_leaders_executor_hangs() {
+    let [(leader, _), (_follower, address)] = Follower::start_pair().await;
+    let gate = Arc::new(Semaphore::new(0));
+    let blocker = gate.clone();
+    leader.on_read(move |_| {
+        if thread::current().name() == Some("redis-executor") {
+            drop(Handle::current().block_on(blocker.acquire()));
+        }
+    });
+    let mut client = Client::connect(address).await;
+    leader.wait_for_run(client.send("RPUSH list x\r\n")).await;
+    skip(Duration::from_secs(7)).await;
+    assert_eq!(client.reply().await, ":1");
+    gate.close();
+}
+
+/// Skips the time after which a follower resends a procedure, but lets the leader's executor answer a probe halfway.
+async fn pass_forwarding_timeout(follower: SocketAddr) {
+    skip(Duration::from_millis(3200)).await;
+    assert_eq!(Client::connect(follower).await.ask("LPOP nothing").await, "nil");
+    skip(Duration::from_millis(3200)).await;
+}
+
+async fn skip(duration: Duration) {
+    time::pause();
+    time::sleep(duration).await;
+    time::resume();
 }
