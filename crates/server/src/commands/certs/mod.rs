@@ -256,25 +256,31 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
     let addresses: Vec<String> = args.hosts.iter().map(Hosts::address).collect();
     // Without --peers, each node would bootstrap a cluster of its own.
     let peers = if addresses.len() > 1 { format!(" --peers {}", addresses.join(",")) } else { String::new() };
-    // A user's certificate works only on a client port with TLS.
-    let api_tls = if args.users.is_empty() { "" } else { " --api-tls" };
+    // A user's certificate needs a client port with TLS, which the client reaches by a name in the node's certificate.
+    let first_host = args.hosts.first().and_then(|hosts| hosts.0.first()).filter(|_| !args.users.is_empty());
+    let (api, endpoints) = match first_host {
+        None => ("", String::new()),
+        Some(host) if host.contains(':') => (" --api [::]:9590 --api-tls", format!(" --endpoints [{host}]:9590")),
+        Some(host) => (" --api 0.0.0.0:9590 --api-tls", format!(" --endpoints {host}:9590")),
+    };
     let mut commands = Vec::new();
     for subject in subjects(args) {
         let TlsFiles { ca, certificate, key } = files_of(&args.dir, &subject.file_name());
         let ca = ca.display();
         let certificate = certificate.display();
         let key = key.display();
+        let tls = format!("--tls-ca {ca} --tls-cert {certificate} --tls-key {key}");
         let (owner, command) = match subject {
             Subject::Node(hosts) => {
-                (hosts.0.join(" and "), format!("coracle serve {}{peers}{api_tls}", hosts.address()))
+                (hosts.0.join(" and "), format!("coracle serve {}{peers}{api} {tls}", hosts.address()))
             }
             Subject::User(name) => {
-                let add = format!("coracle user add {name} --role ROLE --certificate");
-                (format!("user {name}"), format!("{add}\ncoracle status"))
+                let add = format!("coracle user add {name} --role ROLE --certificate{endpoints} {tls}");
+                (format!("user {name}"), format!("{add}\ncoracle status{endpoints} {tls}"))
             }
         };
         lines.push(format!("created {certificate} and {key} for {owner}, valid for {days} days"));
-        commands.push(format!("{command} --tls-ca {ca} --tls-cert {certificate} --tls-key {key}"));
+        commands.push(command);
     }
     lines.extend(commands);
     lines.join("\n")

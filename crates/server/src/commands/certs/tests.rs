@@ -86,6 +86,7 @@ fn printed_commands_are_valid() {
     // A new user does not exist yet, so `user change` would fail.
     assert!(commands.len() == 3 && commands[1].starts_with("coracle user add ada "), "{summary}");
     assert!(commands[0].contains(" --api-tls "), "the user's commands connect with TLS: {summary}");
+    assert!(commands[1..].iter().all(|command| command.contains(" --endpoints 10.0.0.1:9590 --tls-ca ")), "{summary}");
     for command in commands {
         Cli::try_parse_from(command.split_whitespace()).unwrap();
     }
