@@ -129,7 +129,7 @@ pub enum ProblemKind {
     ReadsFailing,
     /// The node cannot authenticate clients yet. Only servers report this.
     UsersUnknown,
-    /// Writes through this node keep timing out. The warning clears 30 s after they recover.
+    /// No write through this node has succeeded for a while, although some were waiting. The warning stays for 30 s.
     WritesFailing,
     /// The node is repairing corrupt log entries.
     LogDamaged,

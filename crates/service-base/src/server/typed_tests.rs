@@ -261,7 +261,7 @@ async fn new_command_gets_a_definite_error_while_the_leader_runs_the_old_release
     let builder = |index| if index == 0 { grpc().typed::<Release<1>>() } else { grpc().typed::<Release<2>>() };
     let servers = serve_all(&cluster, builder).await;
     let outcome = counter::<Release<2>>(&servers, patient()).propose(()).await;
-    assert!(matches!(outcome, Err(TypedError::UnsupportedVersion { .. })), "{outcome:?}");
+    assert!(matches!(outcome, Err(TypedError::UnsupportedVersion { version: 2, .. })), "{outcome:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
