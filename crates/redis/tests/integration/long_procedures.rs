@@ -128,8 +128,6 @@ async fn resent_copy_runs_once() {
     let paused = Paused { address, ..Paused::on(leader).await };
     let mut copier = paused.copy("COPY big copy REPLACE\r\n").await;
     pass_forwarding_timeout(address).await;
-    // The executor has received the second copy once it answers this.
-    assert_eq!(Client::connect(address).await.ask("LPOP nothing").await, "nil");
     let reads = Arc::new(AtomicUsize::new(0));
     let counted = reads.clone();
     paused.node.on_read(move |key| {
@@ -164,11 +162,13 @@ async fn follower_runs_its_procedures_while_the_leaders_executor_hangs() {
     gate.close();
 }
 
-/// Skips the time after which a follower resends a procedure, but lets the leader's executor answer a probe halfway.
+/// Skips the time after which a follower resends a procedure, but lets the leader's executor answer its probes.
 async fn pass_forwarding_timeout(follower: SocketAddr) {
-    skip(Duration::from_millis(3200)).await;
-    assert_eq!(Client::connect(follower).await.ask("LPOP nothing").await, "nil");
-    skip(Duration::from_millis(3200)).await;
+    let mut client = Client::connect(follower).await;
+    for _ in 0..7 {
+        skip(Duration::from_secs(1)).await;
+        assert_eq!(client.ask("LPOP nothing").await, "nil");
+    }
 }
 
 async fn skip(duration: Duration) {
