@@ -13,6 +13,7 @@ use coracle::{
     storage::Identity,
 };
 use coracle_tests::{cli::coracle, cluster::Cluster, files::wait_until_unlocked, node::Node, ports};
+use futures_util::future::try_join_all;
 
 #[test]
 fn changed_peers_of_a_bootstrapped_node_are_ignored_with_a_warning() {
@@ -53,13 +54,12 @@ async fn c22_clients_stay_with_their_cluster_when_one_of_its_nodes_bootstraps_an
     let mut cluster = Cluster::start(&[]);
     let client = cluster.client(Duration::from_secs(30));
     // A session's ID is a log index. In the other cluster, a time entry may take any one of them.
-    let open = async || client.open_session().await.unwrap();
-    let sessions: [_; 4] = tokio::join!(open(), open(), open(), open()).into();
+    let sessions = try_join_all((0..16).map(|_| client.open_session())).await.unwrap();
     let put = |key: &'static str, session, sequence| {
         let ops = vec![Op::Put { key: key.into(), value: "1".into() }];
         (Txn { ops }, Some(IdempotencyKey { session, sequence, floor: 0 }))
     };
-    for session in sessions {
+    for &session in &sessions {
         let (txn, once) = put("before", session, 1);
         client.commit(txn, once).await.unwrap();
     }

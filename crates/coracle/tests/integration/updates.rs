@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
+    core::Index,
     level::{
         Error, KeyRange, Level, Outcome, Prefix, ReadAt, Step, Transaction,
         store::{Answer, Call, ReadRequest, ReadResponse, ScanSpec, WatchSpec, WriteRequest, WriteResponse},
@@ -125,8 +126,13 @@ async fn handles_of_a_node_share_their_sessions() {
         nodes[0].db().put("k", "v").await.unwrap();
     }
     let last = nodes[0].db().put("k", "v").await.unwrap();
-    // With a session for each handle, the log would have twice as many entries. Some entries have the time.
-    assert!(last.0 - first.0 < HANDLES + HANDLES / 2, "{first} to {last}");
+    let mut log = nodes[0].subscribe(Index(first.0));
+    let mut commands = 0;
+    while log.next().await.unwrap().unwrap().index.0 < last.0 {
+        commands += 1;
+    }
+    // With a session for each handle, there would be twice as many.
+    assert!(commands < HANDLES + HANDLES / 2, "{commands} commands");
 }
 
 #[tokio::test(flavor = "multi_thread")]
