@@ -64,6 +64,8 @@ fn interrupted_recovery_does_not_start_as_an_empty_cluster() {
     cluster.nodes[0].start();
     cluster.nodes[0].expect_ready();
     assert_eq!(cluster.cli_at(0, &["get", "key"]).expect(0).stdout, "value");
+    let log = cluster.nodes[0].log_since_start();
+    assert!(!log.contains("clients cannot discover it"), "{log}");
 }
 
 /// Returns a cluster with one key, and its backup in the file `backup` of the cluster's folder.

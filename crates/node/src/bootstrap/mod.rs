@@ -345,7 +345,7 @@ fn warn_of_ignored_options(options: &GroupOptions, start: &StartOptions, state: 
         }
         (BootstrapMode::Peers(_), None) => {
             tracing::warn!(
-                "this node joined an existing cluster; using the peer list only to find members that have moved"
+                "this node joined or recovered its cluster; using the peer list only to find members that have moved"
             );
         }
         (BootstrapMode::Join(_) | BootstrapMode::Standby, _) if restored.membership != MembershipState::Joining => {

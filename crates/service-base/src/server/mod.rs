@@ -373,9 +373,10 @@ impl Listeners {
         local.start_monitor(&mut feed);
         // gRPC starts first, because the HTTP port reports the node as ready.
         if let Some(port) = self.grpc {
-            if node.status().members.iter().any(|member| member.is_self && member.client_address.is_empty()) {
+            let is_unlisted = node.status().members.iter().any(|it| it.is_self && it.client_address.is_empty());
+            if is_unlisted && node.client_address().is_none() {
                 tracing::warn!(
-                    "this node joined its cluster without a client address, so clients cannot discover it; list it in their endpoints"
+                    "this node has no client address, so clients cannot discover it; set one, or list it in their endpoints"
                 );
             }
             if port.limits.serves_etcd {
