@@ -140,6 +140,8 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
     // Busy seeds are meant to be short, and swaps take long enough.
     if rng.u8(..if matches!(shape.profile, Profile::Busy | Profile::Swaps) { 8 } else { 2 }) == 0 {
         diagnosis::check_long_failure(&mut cluster, &network, &clients, &mut rng)?;
+        // Nodes report some faults for minutes, and a steady seed has now had one too.
+        let clients = Clients { shape: Shape { is_steady: false, ..shape.clone() }, ..clients.clone() };
         supervised(&mut cluster, || {
             diagnosis::expect_recovery(&clients);
             check_replicas(&clients);
