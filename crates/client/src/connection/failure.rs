@@ -39,6 +39,7 @@ pub(crate) enum Failure {
     /// The connection broke or timed out, so the request may have taken effect.
     NoResponse(String),
     /// The node's release cannot serve the request, but another node's may. The request had no effect.
+    #[cfg_attr(not(feature = "typed"), expect(dead_code, reason = "only typed requests have versions"))]
     Refused(String),
 }
 
