@@ -4,6 +4,7 @@ use std::{sync::Arc, thread::sleep, time::Duration};
 
 use anyhow::Result;
 use coracle::level::history::HistoryCommand;
+use coracle_replica::internal::probes::SNAPSHOT_CHUNK_READ;
 use fastrand::Rng;
 use tokio::time::timeout;
 
@@ -53,6 +54,8 @@ pub(crate) enum Fault {
 use Fault::*;
 
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time in which a node that can be reached again makes room for a snapshot, and starts to receive it.
+const TRANSFER_WAIT: Duration = Duration::from_secs(6);
 
 /// Frequent faults are listed more than once.
 #[rustfmt::skip]
@@ -176,6 +179,10 @@ impl Faults<'_> {
                     self.start_held_reads(host, until + COMPACTION_TIMEOUT);
                 }
                 self.lag(host, until);
+                // Only these seeds have a state that takes many chunks.
+                if self.cluster.shape.profile == Profile::TinyDisks && self.rng.u8(..3) == 0 {
+                    self.kill_during_snapshot(host, until);
+                }
             }
             Isolate | CutLinks => self.change_links(host, fault == CutLinks, |link| link.down_until = until),
             LosePackets => self.change_links(host, true, |link| link.lossy_until = until),
@@ -239,6 +246,21 @@ impl Faults<'_> {
         // The entries that are in flight would otherwise still arrive.
         links().for_each(|hosts| self.network.with_link(hosts, |link| link.reset.notify_waiters()));
         cut(until);
+    }
+
+    /// Kills a node that lags until `until`, once it has been sent a part of a snapshot.
+    fn kill_during_snapshot(&mut self, host: Host, until: Duration) {
+        sleep(until.saturating_sub(os::now()));
+        let chunks = self.probes.times_at(SNAPSHOT_CHUNK_READ) + self.rng.u64(1..=200);
+        let end = os::now() + TRANSFER_WAIT;
+        while os::now() < end {
+            if self.probes.times_at(SNAPSHOT_CHUNK_READ) >= chunks {
+                note(format_args!("killing n{host} during a snapshot transfer"));
+                count("nodes killed during a snapshot transfer");
+                return self.cluster.kill(host);
+            }
+            sleep(millis(2));
+        }
     }
 
     /// Changes all links from and to a host, or a random half of them.

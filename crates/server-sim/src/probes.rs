@@ -2,11 +2,8 @@
 
 use std::{
     cell::Cell,
-    collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
-    },
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
     thread::sleep,
     time::Duration,
 };
@@ -84,8 +81,8 @@ pub(crate) struct Probes {
     /// Set while the workloads run. No thread is held before.
     pace: OnceLock<Arc<Pace>>,
     holds: Mutex<Holds>,
-    reached: Mutex<BTreeSet<&'static str>>,
-    successors_checked: AtomicUsize,
+    /// The number of times that each probe has been reached.
+    reached: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 struct Holds {
@@ -103,14 +100,7 @@ impl Probes {
         let gaps = all().filter_map(|probe| if let Probe::Gap(gap) = probe { Some(gap) } else { None });
         let next = gaps.filter(is_held).map(|Gap(name)| (name, Duration::ZERO)).collect();
         let holds = Mutex::new(Holds { rng, next, held_reads: None });
-        let probes = Probes {
-            injected,
-            shape: shape.clone(),
-            pace: OnceLock::new(),
-            holds,
-            reached: Mutex::default(),
-            successors_checked: AtomicUsize::new(0),
-        };
+        let probes = Probes { injected, shape: shape.clone(), pace: OnceLock::new(), holds, reached: Mutex::default() };
         let probes = Box::leak(Box::new(probes));
         simulator::install(probes);
         probes
@@ -126,9 +116,16 @@ impl Probes {
         self.holds.lock().held_reads = Some((host, until));
     }
 
-    /// Returns the number of times that a leader has been about to propose a replacement.
-    pub(crate) fn successors_checked(&self) -> usize {
-        self.successors_checked.load(Ordering::Relaxed)
+    /// Returns the number of times that any node has reached a gap.
+    pub(crate) fn times_at(&self, gap: Gap) -> u64 {
+        self.reached.lock().get(name(Probe::Gap(gap))).copied().unwrap_or(0)
+    }
+
+    fn record(&self, probe: Probe) {
+        let times = *self.reached.lock().entry(name(probe)).and_modify(|times| *times += 1).or_insert(1);
+        if times == 1 {
+            note(format_args!("{REACHED}{}", name(probe)));
+        }
     }
 
     fn are_reads_held(&self) -> bool {
@@ -194,11 +191,8 @@ impl Simulator for Probes {
         }
         // A bug's switch would otherwise add a site for preemption exactly where the bug needs one.
         os::without_preemption(|| {
-            if !matches!(probe, Probe::Bug(_)) && self.reached.lock().insert(name(probe)) {
-                note(format_args!("{REACHED}{}", name(probe)));
-            }
-            if probe == Probe::Gap(coracle_node::internal::probes::SUCCESSOR_CHECKED) {
-                self.successors_checked.fetch_add(1, Ordering::Relaxed);
+            if !matches!(probe, Probe::Bug(_)) {
+                self.record(probe);
             }
             match probe {
                 Probe::Gap(gap) => self.widen(gap),

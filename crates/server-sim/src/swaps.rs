@@ -11,6 +11,7 @@ use coracle::{
     Node,
     client::pb::{Member, StatusResponse},
 };
+use coracle_node::internal::probes::SUCCESSOR_CHECKED;
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 
@@ -118,9 +119,9 @@ fn replace(cluster: &mut Cluster, hosts: &[Host], probes: &Probes, rng: &mut Rng
     let successor = hosts[0];
     let old_disk = cluster.swap_disk(successor, None)?;
     hosts[1..].iter().try_for_each(|host| cluster.replace(*host))?;
-    let checked = probes.successors_checked();
+    let checked = probes.times_at(SUCCESSOR_CHECKED);
     let deadline = os::now() + RECOVERY_TIMEOUT;
-    while probes.successors_checked() == checked {
+    while probes.times_at(SUCCESSOR_CHECKED) == checked {
         ensure!(os::now() < deadline, "no leader has checked a successor for {hosts:?}");
         cluster.supervise()?;
         sleep(millis(20));

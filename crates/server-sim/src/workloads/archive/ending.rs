@@ -46,7 +46,7 @@ impl Archived {
         if clients.shape.has_journal() {
             eventually("the journal is restored from its archive", || check_journal(clients, rng));
         }
-        if clients.shape.log_entries_max == SHORT_LOG && !clients.shape.may_be_full() && rng.bool() {
+        if clients.shape.log_entries_max == SHORT_LOG && !clients.shape.may_be_full() {
             self.check_long_outage(clients);
         }
     }
