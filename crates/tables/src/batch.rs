@@ -9,7 +9,7 @@ use crate::rows::DATA;
 /// Approximate per-row memory overhead.
 const ROW_BYTES: usize = 64;
 /// No store shares a smaller value.
-const SHARED_BYTES_MIN: usize = 512;
+pub const SHARED_BYTES_MIN: usize = 512;
 /// Maximum row capacity to retain for the next batch.
 const ROWS_KEPT_MAX: usize = 8192;
 

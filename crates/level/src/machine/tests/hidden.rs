@@ -196,6 +196,31 @@ fn backup_lists_no_hidden_key_and_finishes_the_clear_after_a_restore() {
 }
 
 #[test]
+fn c30_snapshot_keeps_reclaimed_large_values_without_copying_them() {
+    const VALUE_BYTES: usize = 300 << 10;
+    let store = Arc::new(Recording::without_updates(MapStore::new()));
+    let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
+    machine.past.hidden.pace = Pace { early_keys: 4, step: 4, ..Pace::default() };
+    run(&mut machine, vec![membership(FORMAT), entry(enable_history())]);
+    for number in 0..9 {
+        transact(&mut machine, vec![Step::put(format!("a{number}"), vec![number; VALUE_BYTES])]).unwrap();
+    }
+    let cleared = transact(&mut machine, clear(None)).unwrap().revision;
+    let hash = machine.state_hash();
+    let mut source = machine.source();
+
+    *store.new_bytes.lock() = 0;
+    reclaim_all(&mut machine);
+    assert!(machine.past.hidden.is_empty());
+    let written = *store.new_bytes.lock();
+    assert!(written < VALUE_BYTES, "{written}");
+
+    let mut restored = self::machine();
+    install(&mut restored, Index(cleared.0), &read_all(&mut source, 1 << 20)).unwrap();
+    assert_eq!(restored.state_hash(), hash);
+}
+
+#[test]
 fn hidden_heads_and_elements_are_each_deleted_once() {
     for range in [KeyRange::all(), KeyRange::prefix("a"), KeyRange::prefix("!")] {
         let mut machine = filled(9);

@@ -1,6 +1,6 @@
 //! Stores and helpers for the state machine tests.
 
-use std::sync::OnceLock;
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use coracle_storage::{KvBatch, MakeValue, ScanRange};
 use parking_lot::Mutex;
@@ -68,6 +68,8 @@ pub(super) struct Recording {
     pub(super) is_full: Mutex<bool>,
     /// Called with the content after each change, which other threads can read at once.
     pub(super) observer: OnceLock<Observer>,
+    /// Total size of the written values, except for declared copies of stored ones.
+    pub(super) new_bytes: Mutex<usize>,
 }
 
 impl Recording {
@@ -85,6 +87,7 @@ impl Recording {
             is_durable: true,
             is_full: Mutex::new(false),
             observer: OnceLock::new(),
+            new_bytes: Mutex::new(0),
         }
     }
 
@@ -118,6 +121,18 @@ impl KvStore for Recording {
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
+        self.write_with_copies(batch, Vec::new(), applied)
+    }
+
+    fn write_with_copies(&self, batch: KvBatch, copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
+        let origins = BTreeMap::from_iter(copies);
+        for op in &batch {
+            if let KvOp::Put(key, value) = op
+                && origins.get(key).and_then(|origin| self.store.get(origin).unwrap()).as_ref() != Some(value)
+            {
+                *self.new_bytes.lock() += value.len();
+            }
+        }
         self.store.write(batch, applied)?;
         self.record();
         Ok(())

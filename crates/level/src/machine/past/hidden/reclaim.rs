@@ -97,7 +97,7 @@ impl LevelMachine {
         clear.changes = clear.changes.saturating_add(1);
         // Otherwise a compaction in this batch would leave a history row that no change row or pin leads to.
         past.pins.set_history(past.history.span());
-        past.hidden.saved.add(position, key, &bytes, batch);
+        past.hidden.saved.add(position, &row, &bytes, batch);
         past.record_reclaimed(position, &row, (head, bytes), batch);
         self.record(&row, Some(head), None);
         self.end_collection(key, Some(head), None);

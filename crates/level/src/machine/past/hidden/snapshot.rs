@@ -5,7 +5,8 @@
 //! backup mistakes them for keys.
 //!
 //! While a snapshot is being read, reclamation saves each row under the same name, preceded by its position (u32) in
-//! the clear's changes. The position tells whether it was reclaimed before or after the snapshot began.
+//! the clear's changes. The position tells whether it was reclaimed before or after the snapshot began. A large
+//! value gets a row of its own, which the store can share with the original, so that deleting it takes no disk space.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -17,12 +18,15 @@ use crate::{
     api::{KeyRange, history::Position},
     internal::probes,
     machine::{
-        batch::Batch,
+        batch::{Batch, SHARED_BYTES_MIN},
         head::ValueHead,
         layout::{self, RangeRows, SCAN_BYTES, SCAN_ROWS, damaged, numbered_key, parse_numbered},
         past::pins::Pins,
     },
 };
+
+/// Added to the revision in the name of a saved large value. No revision is this high.
+const LARGE_VALUE: u64 = 1 << 63;
 
 /// This replica's saved rows.
 #[derive(Debug, Default)]
@@ -39,12 +43,20 @@ impl Saved {
         Ok(Saved { has_rows: !layout::scan(kv, &all_saved(), 1, 1)?.is_empty(), ..Saved::default() })
     }
 
-    pub(super) fn add(&mut self, position: Position, key: &[u8], bytes: &[u8], batch: &mut Batch) {
-        if probes::HIDDEN_ROW_IN_SNAPSHOT.finds(Arc::strong_count(&self.readers) > 1) {
-            let value = [&position.index.to_be_bytes(), bytes].concat();
-            batch.set(numbered_key(HIDDEN, position.revision.0, key), Some(value.into()));
-            (self.has_rows, self.has_new_rows) = (true, true);
+    /// Saves a data row that is about to be reclaimed, if a snapshot is being read.
+    pub(super) fn add(&mut self, position: Position, row: &Bytes, bytes: &Bytes, batch: &mut Batch) {
+        if !probes::HIDDEN_ROW_IN_SNAPSHOT.finds(Arc::strong_count(&self.readers) > 1) {
+            return;
         }
+        let key = layout::user_key(row);
+        let mut value = position.index.to_be_bytes().to_vec();
+        if bytes.len() >= SHARED_BYTES_MIN {
+            batch.set_copy(large_value_row(position.revision.0, key), row, bytes.clone());
+        } else {
+            value.extend_from_slice(bytes);
+        }
+        batch.set(numbered_key(HIDDEN, position.revision.0, key), Some(value.into()));
+        (self.has_rows, self.has_new_rows) = (true, true);
     }
 
     /// Deletes up to `limit` rows, unless a snapshot may still need them.
@@ -66,10 +78,36 @@ fn all_saved() -> ScanRange {
     ScanRange { from: Bound::Excluded(Bytes::from_static(&[HIDDEN])), ..layout::all(HIDDEN) }
 }
 
-/// Decodes a saved row's value into its position and the original value.
+fn large_value_row(revision: u64, key: &[u8]) -> Bytes {
+    numbered_key(HIDDEN, revision | LARGE_VALUE, key)
+}
+
+/// Decodes a saved row's value into its position and the original value, which is empty if it has its own row.
 fn parse_saved(row: &[u8], value: &Bytes) -> Result<(u32, Bytes)> {
     let position = value.first_chunk().ok_or_else(|| damaged(row, "it is truncated"))?;
     Ok((u32::from_be_bytes(*position), value.slice(4..)))
+}
+
+/// Returns the first saved rows in `range`, with the original values of those reclaimed at position `first` or later.
+fn scan_saved(kv: &dyn KvStore, range: &ScanRange, first: u32) -> Result<Vec<(Bytes, Option<Bytes>)>> {
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    for (row, value) in layout::scan(kv, range, SCAN_ROWS, SCAN_BYTES)? {
+        let value = match parse_saved(&row, &value)? {
+            (position, _) if position < first => None,
+            (_, value) if value.is_empty() => {
+                let (revision, key) = parse_numbered(&row)?;
+                Some(kv.get(&large_value_row(revision, key))?.ok_or_else(|| damaged(&row, "its value is missing"))?)
+            }
+            (_, value) => Some(value),
+        };
+        bytes += value.as_ref().map_or(0, Bytes::len);
+        rows.push((row, value));
+        if bytes >= SCAN_BYTES {
+            break;
+        }
+    }
+    Ok(rows)
 }
 
 /// Reads the rows that were hidden when it was created.
@@ -104,7 +142,7 @@ impl HiddenRows {
             |bound: &Bound<Bytes>, or| if *bound == Bound::Unbounded { or } else { bound.as_ref().map(|it| name(it)) };
         let all = KeyRange::prefix(name(&[]));
         let saved = ScanRange { from: bound(&range.from, all.from), to: bound(&range.to, all.to), reverse: false };
-        let saved = layout::scan(kv, &saved, SCAN_ROWS, SCAN_BYTES)?;
+        let saved = scan_saved(kv, &saved, clear.changes)?;
 
         // Both pages are complete up to the lower of their last keys.
         let ends = [stored.last().map(|(row, _)| row.slice(1..)), saved.last().map(|(row, _)| row.slice(9..))];
@@ -116,12 +154,8 @@ impl HiddenRows {
                 rows.insert(name(key), bytes.clone());
             }
         }
-        for (row, value) in saved.iter().take_while(|(row, _)| row[9..] <= last[..]) {
-            let (position, bytes) = parse_saved(row, value)?;
-            if position >= clear.changes {
-                rows.insert(row.clone(), bytes);
-            }
-        }
+        let saved = saved.into_iter().take_while(|(row, _)| row[9..] <= last[..]);
+        rows.extend(saved.filter_map(|(row, value)| Some((row, value?))));
         self.rest.push((at, range.split(&last, false).1));
         Ok(Some(rows.into_iter().collect()))
     }

@@ -1,5 +1,6 @@
 //! Compares a machine that hides nearly every cleared range with one that deletes each range at once.
 
+use coracle_tables::batch::SHARED_BYTES_MIN;
 use coracle_test_scope::quick_or_full;
 use futures_util::{FutureExt, StreamExt};
 use proptest::{collection::vec, prelude::*, sample::Index as Pick, test_runner::RngSeed};
@@ -316,8 +317,9 @@ fn transactions() -> impl Strategy<Value = WriteRequest> {
             Step::Range(Box::new(RangeQuery { values, descending, limit, revision, count: true, ..all }))
         }),
     ];
-    let fill = vec((keys(), expiry), 6..14).prop_map(|puts| {
-        steps(puts.into_iter().map(|(key, expiry)| Step::Put { key, value: "2".into(), expiry }).collect())
+    let value = prop_oneof![3 => Just(Bytes::from("2")), 1 => Just(Bytes::from("3".repeat(SHARED_BYTES_MIN)))];
+    let fill = vec((keys(), value, expiry), 6..14).prop_map(|puts| {
+        steps(puts.into_iter().map(|(key, value, expiry)| Step::Put { key, value, expiry }).collect())
     });
     let mixed = (vec(condition, 0..2), vec(step, 1..5)).prop_map(|(conditions, then)| {
         WriteRequest::Transaction(Transaction { conditions, otherwise: then[1..].to_vec(), then })
