@@ -134,9 +134,13 @@ impl Replica {
         rooms.get(rooms.len() / 2).copied().filter(|bytes| *bytes < u64::MAX)
     }
 
-    /// Returns whether this leader admits commands for which another member has no room, and may wait at its floor.
     pub(super) fn is_any_peer_outgrown(&self) -> bool {
-        self.reserve.rooms.iter().any(|(node, (room, _))| *node != self.options.raft.id && room.growth.bytes == 0)
+        self.reserve.rooms.keys().any(|node| *node != self.options.raft.id && self.is_outgrown(*node))
+    }
+
+    /// Returns whether this leader admits commands for which a member has no room, and may wait at its floor.
+    pub(super) fn is_outgrown(&self, member: NodeId) -> bool {
+        self.reserve.rooms.get(&member).is_some_and(|(room, _)| room.growth.bytes == 0)
             && self.majority_room() != Some(0)
             && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number()
     }

@@ -88,11 +88,12 @@ impl Sending {
     }
 
     /// Follows the peers that catch up after a snapshot: the log that each lacks is kept until `until` if it responds.
-    /// A peer that has reached `caught_up` is like any other again.
-    fn follow_peers(&mut self, peers: &[Progress], caught_up: Index, now: Time, until: Time) {
+    /// An `outgrown` peer must also advance, because it may have room only for a newer snapshot. A peer that has
+    /// reached `caught_up` is like any other again.
+    fn follow_peers(&mut self, peers: &[Progress], outgrown: &[NodeId], caught_up: Index, now: Time, until: Time) {
         self.kept_log.retain(|id, kept| {
             let Some(peer) = peers.iter().find(|peer| peer.id == *id) else { return false };
-            if kept.is_received && peer.is_active {
+            if kept.is_received && peer.is_active && (peer.match_index > kept.index || !outgrown.contains(id)) {
                 (kept.index, kept.until) = (kept.index.max(peer.match_index), until);
             }
             kept.until > now && (!kept.is_received || peer.match_index < caught_up)
@@ -217,7 +218,8 @@ impl Replica {
             // Any compaction keeps the log after this index.
             let caught_up = self.index_to_compact();
             let until = self.now.plus(self.options.snapshot_timeout);
-            self.sending.follow_peers(&self.raft.status().peers, caught_up, self.now, until);
+            let outgrown = Vec::from_iter(self.sending.kept_log.keys().copied().filter(|id| self.is_outgrown(*id)));
+            self.sending.follow_peers(&self.raft.status().peers, &outgrown, caught_up, self.now, until);
         }
     }
 

@@ -156,3 +156,31 @@ fn c30_one_full_disk_is_no_majority_even_if_another_node_is_silent() {
     cluster.set_rooms(&[(b, 9)]);
     assert_eq!(cluster.replica(leader).majority_room(), Some(9));
 }
+
+#[test]
+fn c07_c30_log_is_not_kept_for_a_peer_that_has_no_room_for_it() {
+    let mut cluster = Cluster::new(3, true, 1, |options| {
+        small_log(options);
+        options.log_bytes_max = 1 << 30;
+    });
+    for id in NODES {
+        NODES.into_iter().filter(|peer| *peer != id).for_each(|peer| cluster.set_peer_format(id, peer, 15));
+    }
+    let full = NodeId(3);
+    cluster.stop(full);
+    let leader = cluster.elect();
+    cluster.run_for(2 * SECOND);
+    write_one_by_one(&mut cluster, leader, 100);
+    // It takes snapshots and answers heartbeats, but stores no entries.
+    cluster.lost = |message| {
+        message.to == NodeId(3) && matches!(&message.body, Body::AppendEntries { entries, .. } if !entries.is_empty())
+    };
+    cluster.start(full);
+    assert!(cluster.run_until(10 * SECOND, |cluster| !cluster.list(full).is_empty()));
+    for _ in 0..10 {
+        cluster.set_rooms(&[(NodeId(1), AMPLE), (NodeId(2), AMPLE), (full, 0)]);
+        cluster.run_for(3 * SECOND);
+        write_one_by_one(&mut cluster, leader, 30);
+    }
+    assert!(cluster.list(full).len() > 100, "no newer snapshot was sent");
+}
