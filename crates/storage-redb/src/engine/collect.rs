@@ -77,7 +77,9 @@ impl Shared {
         let reserve = self.reserve_bytes()?;
         let writer = self.database.writer();
         let references = &writer.usage.references;
-        let garbage = values.bytes().saturating_sub(references.totals().values().sum());
+        let live_in = |number| references.totals().get(&number).copied().unwrap_or_default();
+        // Rows that share a value each count it, so a segment can seem more than full.
+        let garbage: u64 = values.segments().iter().map(|it| it.len().saturating_sub(live_in(it.number))).sum();
         let is_routine = pass == Pass::Automatic && available.saturating_sub(reserve) >= garbage.max(reserve);
         if garbage < self.pacing.garbage_bytes || (is_routine && garbage < values.bytes() / limit(2, 16)) {
             return Ok(None);
@@ -90,7 +92,7 @@ impl Shared {
         let unsettled = references.unsettled();
         let mut sparse = Vec::new();
         for segment in values.segments().iter().filter(|segment| !unsettled.contains(&segment.number)) {
-            let live = references.totals().get(&segment.number).copied().unwrap_or_default();
+            let live = live_in(segment.number);
             if segment.number <= number_max && live * 100 <= segment.len() * percent_max {
                 sparse.push((live, segment.len() - live, segment.number));
             }

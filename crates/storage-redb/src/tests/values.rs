@@ -154,6 +154,31 @@ fn requested_collection_ignores_garbage_in_later_segments() {
 }
 
 #[test]
+fn shared_values_hide_no_garbage_and_outlive_their_other_rows() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    let merge = || engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+    fill(&kv, 0..60, 1);
+    let copies = Vec::from_iter((120..240).map(|number| (key(number).into(), key(number % 60).into())));
+    let batch = (120..240).map(|number| put(key(number), vec![1; VALUE_BYTES]));
+    kv.write_with_copies(batch.collect(), copies, kv.applied().unwrap().unwrap().next()).unwrap();
+    kv.flush().unwrap();
+    fill(&kv, 300..400, 2);
+    delete(&kv, (300..400).filter(|number| number % 10 != 0));
+    merge();
+    let before = segment_bytes(&disk);
+    assert!(before < 200 * VALUE_BYTES, "{before}");
+    assert!(engine.shared.collect(Pass::Requested(u32::MAX)).unwrap());
+
+    delete(&kv, (0..230).filter(|number| !(60..120).contains(number)));
+    merge();
+    engine.shared.collect(Pass::Requested(u32::MAX)).unwrap();
+    drop((kv, engine));
+    let (_engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    assert_eq!(first_bytes(&kv), [[1; 10], [2; 10]].concat());
+}
+
+#[test]
 fn collection_of_many_small_groups_comes_to_rest() {
     let disk = SimDisk::default();
     let (engine, _kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
