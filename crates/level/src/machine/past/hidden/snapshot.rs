@@ -88,11 +88,12 @@ fn parse_saved(row: &[u8], value: &Bytes) -> Result<(u32, Bytes)> {
     Ok((u32::from_be_bytes(*position), value.slice(4..)))
 }
 
-/// Returns the first saved rows in `range`, with the original values of those reclaimed at position `first` or later.
-fn scan_saved(kv: &dyn KvStore, range: &ScanRange, first: u32) -> Result<Vec<(Bytes, Option<Bytes>)>> {
+/// Returns the first rows of a page of saved ones, with the original values of those reclaimed at position `first` or
+/// later. The batches that wrote them must be complete.
+fn read_saved(kv: &dyn KvStore, page: Page, first: u32) -> Result<Vec<(Bytes, Option<Bytes>)>> {
     let mut rows = Vec::new();
     let mut bytes = 0;
-    for (row, value) in layout::scan(kv, range, SCAN_ROWS, SCAN_BYTES)? {
+    for (row, value) in page {
         let value = match parse_saved(&row, &value)? {
             (position, _) if position < first => None,
             (_, value) if value.is_empty() => {
@@ -142,7 +143,9 @@ impl HiddenRows {
             |bound: &Bound<Bytes>, or| if *bound == Bound::Unbounded { or } else { bound.as_ref().map(|it| name(it)) };
         let all = KeyRange::prefix(name(&[]));
         let saved = ScanRange { from: bound(&range.from, all.from), to: bound(&range.to, all.to), reverse: false };
-        let saved = scan_saved(kv, &saved, clear.changes)?;
+        let saved = layout::scan(kv, &saved, SCAN_ROWS, SCAN_BYTES)?;
+        drop(pins.lock_write());
+        let saved = read_saved(kv, saved, clear.changes)?;
 
         // Both pages are complete up to the lower of their last keys.
         let ends = [stored.last().map(|(row, _)| row.slice(1..)), saved.last().map(|(row, _)| row.slice(9..))];
