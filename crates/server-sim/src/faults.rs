@@ -248,7 +248,7 @@ impl Faults<'_> {
         cut(until);
     }
 
-    /// Kills a node that lags until `until`, once it has been sent a part of a snapshot.
+    /// Kills a node that lags until `until`, once a part of a snapshot has been read, which is usually for that node.
     fn kill_during_snapshot(&mut self, host: Host, until: Duration) {
         sleep(until.saturating_sub(os::now()));
         let chunks = self.probes.times_at(SNAPSHOT_CHUNK_READ) + self.rng.u64(1..=200);

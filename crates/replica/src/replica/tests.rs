@@ -56,6 +56,10 @@ impl Cluster {
         replica.requests.count() == 0 && replica.requests.bytes() == 0
     }
 
+    fn has_sent_snapshot(&self) -> bool {
+        self.delivered.iter().any(|message| matches!(message.body, Body::InstallSnapshot(_)))
+    }
+
     /// Proposes commands. No node has handled them yet when this returns.
     fn propose_many(&mut self, id: NodeId, count: usize) -> Vec<RequestId> {
         (0..count).map(|_| self.propose(id)).collect()

@@ -123,10 +123,6 @@ impl Cluster {
         assert!(is_rebuilt && self.fatal(id).is_none(), "{:?}", self.fatal(id));
         assert_eq!(self.list(id), (1..=50).collect::<Vec<_>>());
     }
-
-    fn has_sent_snapshot(&self) -> bool {
-        self.delivered.iter().any(|message| matches!(message.body, Body::InstallSnapshot(_)))
-    }
 }
 
 #[test]

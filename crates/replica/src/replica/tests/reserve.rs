@@ -1,5 +1,7 @@
 //! The disk reserve. Commands longer than 8 bytes count as growing.
 
+use std::cell::Cell;
+
 use coracle_storage::internal::DiskRoom;
 
 use super::*;
@@ -157,30 +159,65 @@ fn c30_one_full_disk_is_no_majority_even_if_another_node_is_silent() {
     assert_eq!(cluster.replica(leader).majority_room(), Some(9));
 }
 
-#[test]
-fn c07_c30_log_is_not_kept_for_a_peer_that_has_no_room_for_it() {
+/// A member at its reserve.
+const FULL: NodeId = NodeId(3);
+
+thread_local! {
+    /// The last entry that [`FULL`] has room for.
+    static LAST_STORED: Cell<Index> = const { Cell::new(Index::ZERO) };
+}
+
+/// Starts a cluster in which [`FULL`] has just installed a snapshot of 100 writes, and returns it with its leader.
+fn cluster_after_snapshot() -> (Cluster, NodeId) {
     let mut cluster = Cluster::new(3, true, 1, |options| {
         small_log(options);
         options.log_bytes_max = 1 << 30;
+        options.raft.append_bytes_max = 1;
     });
     for id in NODES {
         NODES.into_iter().filter(|peer| *peer != id).for_each(|peer| cluster.set_peer_format(id, peer, 15));
     }
-    let full = NodeId(3);
-    cluster.stop(full);
+    cluster.stop(FULL);
     let leader = cluster.elect();
     cluster.run_for(2 * SECOND);
     write_one_by_one(&mut cluster, leader, 100);
-    // It takes snapshots and answers heartbeats, but stores no entries.
-    cluster.lost = |message| {
-        message.to == NodeId(3) && matches!(&message.body, Body::AppendEntries { entries, .. } if !entries.is_empty())
+    cluster.lost = |message| match &message.body {
+        Body::AppendEntries { prev_log_index, entries, .. } => {
+            message.to == FULL && !entries.is_empty() && *prev_log_index >= LAST_STORED.get()
+        }
+        _ => false,
     };
-    cluster.start(full);
-    assert!(cluster.run_until(10 * SECOND, |cluster| !cluster.list(full).is_empty()));
-    for _ in 0..10 {
-        cluster.set_rooms(&[(NodeId(1), AMPLE), (NodeId(2), AMPLE), (full, 0)]);
-        cluster.run_for(3 * SECOND);
-        write_one_by_one(&mut cluster, leader, 30);
+    LAST_STORED.set(Index::ZERO);
+    cluster.start(FULL);
+    assert!(cluster.run_until(10 * SECOND, |cluster| !cluster.list(FULL).is_empty()));
+    cluster.delivered.clear();
+    (cluster, leader)
+}
+
+impl Cluster {
+    /// Compacts the leader's log after three seconds in which [`FULL`] has no room.
+    fn outgrow_full(&mut self, leader: NodeId) {
+        self.set_rooms(&[(NodeId(1), AMPLE), (NodeId(2), AMPLE), (FULL, 0)]);
+        self.run_for(3 * SECOND);
+        write_one_by_one(self, leader, 30);
     }
-    assert!(cluster.list(full).len() > 100, "no newer snapshot was sent");
+}
+
+#[test]
+fn c07_c30_log_is_not_kept_for_a_peer_that_has_no_room_for_it() {
+    let (mut cluster, leader) = cluster_after_snapshot();
+    (0..10).for_each(|_| cluster.outgrow_full(leader));
+    assert!(cluster.has_sent_snapshot() && cluster.list(FULL).len() > 100);
+}
+
+#[test]
+fn c07_c30_log_is_kept_for_a_peer_at_its_reserve_while_it_advances() {
+    let (mut cluster, leader) = cluster_after_snapshot();
+    for _ in 0..10 {
+        cluster.outgrow_full(leader);
+        let known = cluster.replica(FULL).status().last_index;
+        LAST_STORED.set(known.next());
+        assert!(cluster.run_until(10 * SECOND, |cluster| cluster.replica(FULL).status().last_index > known));
+    }
+    assert!(!cluster.has_sent_snapshot());
 }
