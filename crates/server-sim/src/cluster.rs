@@ -9,6 +9,7 @@ use fastrand::Rng;
 
 use crate::{
     addresses::{Addresses, Listener, Transports},
+    application::journal,
     clients::{ADMIN, Clients, eventually},
     node::{self, Arguments, Control, DATA, StartMode, grpc_address},
     os::{self, Disk, Host, ProcessId},
@@ -278,6 +279,11 @@ impl Cluster {
         note(format_args!("n{host} has exited: {reason}"));
         if self.machine(host).may_fail && reason.contains("Input/output error") {
             count("nodes stopped by a disk error");
+            return Ok(());
+        }
+        // A group that was shut down on a hung disk can only restart in a new process.
+        if journal::was_shut_down_on_hung_disk(host) && reason.contains("storage operations still pending") {
+            count("nodes stopped by a hung disk");
             return Ok(());
         }
         // Its predecessor's request to join may have succeeded after the operator has looked for that member.

@@ -189,7 +189,7 @@ impl Faults<'_> {
             DropLargePackets => {
                 self.network.drop_large_packets(if self.rng.bool() { host..=host } else { 1..=nodes }, until)
             }
-            HangDisk => os::with_disk(host, |disk| disk.hangs_until = until),
+            HangDisk => os::with_disk(host, |disk| disk.hangs_until = disk.hangs_until.max(until)),
             ResetConnections => self.reset_connections(host),
             Stall | SlowThread | ClockJump => self.disturb_process(fault, host, until),
             DiskError => {

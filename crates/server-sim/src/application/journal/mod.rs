@@ -3,7 +3,10 @@
 mod releases;
 mod requests;
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use coracle::{
@@ -19,13 +22,28 @@ pub(crate) use self::{
     requests::{Request, convert, lines},
 };
 use super::{Application, Call, PEER_TIMEOUT, call};
-use crate::{bucket, clients::Outcome, os::Host, shape::millis, trace::count};
+use crate::{
+    bucket,
+    clients::Outcome,
+    os::{self, Host},
+    shape::millis,
+    trace::count,
+};
 
 /// The group's number. Its restored copies have higher ones.
 pub(crate) const GROUP: u64 = 10;
 
 /// The hosts on which the second release is installed. A replica uses it from its next start.
 pub(crate) static UPGRADED: Mutex<BTreeSet<Host>> = Mutex::new(BTreeSet::new());
+
+/// The time at which each host last began to shut down its replica for a deployment.
+static SHUTDOWNS: Mutex<BTreeMap<Host, Duration>> = Mutex::new(BTreeMap::new());
+
+/// Returns whether a host's disk has hung since its last deployment began.
+pub(crate) fn was_shut_down_on_hung_disk(host: Host) -> bool {
+    let hangs_until = os::with_disk(host, |disk| disk.hangs_until);
+    SHUTDOWNS.lock().get(&host).is_some_and(|began| *began < hangs_until)
+}
 
 /// Either release's state machine.
 pub(crate) trait Journal:
@@ -78,6 +96,8 @@ impl Application {
         if node.typed::<SecondJournal>().is_ok() == UPGRADED.lock().contains(&self.host) {
             return Ok(());
         }
+        let now = os::now();
+        SHUTDOWNS.lock().insert(self.host, now);
         let reason = node.shutdown().await;
         ensure!(reason == StopReason::Shutdown, reason);
         if let Err(error) = self.start_journal().await.context("the journal has not restarted") {
