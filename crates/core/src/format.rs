@@ -1,7 +1,7 @@
 //! The cluster formats that releases use (C26).
 
 /// Highest cluster format that this build supports.
-pub const FORMAT_MAX: u32 = ClusterFormat::V0_1_4.number();
+pub const FORMAT_MAX: u32 = ClusterFormat::V0_2_0.number();
 
 /// First cluster format with hibernation and leader priorities, for drivers of the core. Coracle's own nodes reach it
 /// with [`ClusterFormat::V0_1_2`].
@@ -34,6 +34,8 @@ pub enum ClusterFormat {
     /// edits of packed collections, permission checks for renamed collections, and a limit on the ranking members in a
     /// reply.
     V0_1_4 = 19,
+    /// A draft, whose number changes whenever its contents do.
+    V0_2_0 = 20,
 }
 
 impl ClusterFormat {
@@ -49,6 +51,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
+            20 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }
