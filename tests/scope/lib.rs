@@ -13,15 +13,34 @@ pub use self::redis::{has_redis, has_redis_7_0, redis_server};
 
 /// Variable that `cargo xtask test --full` sets.
 pub const FULL_VARIABLE: &str = "CORACLE_TEST_FULL";
+/// Variable that `cargo xtask test --few-rounds` sets.
+pub const FEW_ROUNDS_VARIABLE: &str = "CORACLE_TEST_FEW_ROUNDS";
 
-/// Returns whether tests run their long repetitions, and may download other programs.
-pub fn is_full_run() -> bool {
-    env::var_os(FULL_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0")
+fn is_set(variable: &str) -> bool {
+    env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
 }
 
-/// Returns `full` in a full run, and `quick` otherwise.
+/// Returns whether the long tests run, and tests may download other programs.
+pub fn is_full_run() -> bool {
+    is_set(FULL_VARIABLE)
+}
+
+/// Returns whether tests run their long repetitions, which a full run does unless it has `--few-rounds`.
+pub fn has_all_rounds() -> bool {
+    is_full_run() && !is_set(FEW_ROUNDS_VARIABLE)
+}
+
+/// Returns `full` in a run with [all rounds](has_all_rounds), and `quick` otherwise.
 pub fn quick_or_full<T>(quick: T, full: T) -> T {
-    if is_full_run() { full } else { quick }
+    if has_all_rounds() { full } else { quick }
+}
+
+/// Returns whether this run has all rounds, and reports a skip if not. This guards the most expensive tests.
+pub fn runs_all_rounds() -> bool {
+    if !has_all_rounds() {
+        skip("all-rounds", "the longest tests run with `cargo xtask test --full`, unless it has `--few-rounds`");
+    }
+    has_all_rounds()
 }
 
 /// Returns whether this is a full run, and reports a skip if not.

@@ -243,7 +243,7 @@ fn c33_collections_are_exact_through_transfers_and_restarts() {
 fn c33_collections_are_exact_if_the_leader_has_no_redis_port() {
     require!(runs_long_tests());
     let (mut cluster, addresses) = start(|nodes| nodes[..2].iter_mut().for_each(|node| node.extra.clear()));
-    let plan = Plan { transfers: 20, restarts: 5, leaders: &[0, 1] };
+    let plan = Plan { transfers: quick_or_full(4, 20), restarts: quick_or_full(1, 5), leaders: &[0, 1] };
     exercise(&mut cluster, &vec![(2, addresses[2].clone()); 3], &plan);
 }
 
@@ -255,6 +255,6 @@ fn c33_collections_are_exact_if_a_follower_applies_slowly() {
     // A replica applies only the entries that it has synced.
     let delay = std::time::Duration::from_millis(20);
     let _slow = inject::slow_syncs(cluster.nodes[2].pid(), delay).unwrap();
-    let plan = Plan { transfers: 20, restarts: 5, leaders: &[0, 1] };
+    let plan = Plan { transfers: quick_or_full(4, 20), restarts: quick_or_full(1, 5), leaders: &[0, 1] };
     exercise(&mut cluster, &Vec::from_iter(addresses.into_iter().enumerate()), &plan);
 }

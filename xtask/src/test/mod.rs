@@ -12,7 +12,7 @@ use std::{ffi::OsString, num::NonZero};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coracle_test_scope::FULL_VARIABLE;
+use coracle_test_scope::{FEW_ROUNDS_VARIABLE, FULL_VARIABLE};
 
 pub(crate) use self::{
     output::{Counts, failed},
@@ -27,6 +27,9 @@ pub(crate) struct Options {
     /// Also run the long repetitions, and download the programs that tests compare with
     #[arg(long)]
     full: bool,
+    /// With --full, repeat tests only as often as a quick run does, and skip the most expensive ones
+    #[arg(long, requires = "full")]
+    few_rounds: bool,
     /// Build the tests without running them
     #[arg(long)]
     no_run: bool,
@@ -52,6 +55,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut variables = vec![("CORACLE_BIN", built.binary.into_os_string())];
     variables.extend(programs.into_iter().map(|(name, path)| (name, path.into())));
     variables.extend(options.full.then(|| (FULL_VARIABLE, "1".into())));
+    variables.extend(options.few_rounds.then(|| (FEW_ROUNDS_VARIABLE, "1".into())));
     for (name, value) in &variables {
         println!("== {name}={}", value.display());
     }
