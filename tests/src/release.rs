@@ -1,6 +1,6 @@
 //! Released versions, for mixed-version tests.
 //!
-//! A test that uses one has the version in its name, as in `_0_1_2`. `cargo xtask soak` selects the tests by that.
+//! A test that uses one has the version in its name, as in `_0_1_4`. `cargo xtask soak` selects the tests by that.
 
 use std::{env, path::PathBuf};
 
@@ -23,9 +23,11 @@ pub const V0_1_1: Release = Release { version: "0.1.1", format: 3 };
 pub const V0_1_2: Release = Release { version: "0.1.2", format: 9 };
 /// Version 0.1.3.
 pub const V0_1_3: Release = Release { version: "0.1.3", format: 15 };
+/// Version 0.1.4.
+pub const V0_1_4: Release = Release { version: "0.1.4", format: 19 };
 
 impl Release {
-    /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_2`, or reports the test as skipped.
+    /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_4`, or reports the test as skipped.
     pub fn binary(self) -> Option<PathBuf> {
         let version = self.version;
         let variable = format!("CORACLE_BIN_{}", version.replace('.', "_"));

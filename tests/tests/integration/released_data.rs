@@ -2,7 +2,8 @@
 //!
 //! The archives in `tests/fixtures/VERSION` come from [`write_fixture`], which runs that version's binary as a single
 //! node, writes the data below through its gRPC and Redis ports, and stops it with SIGTERM or, for `*-killed`, SIGKILL.
-//! Each archive holds the node's `data`, and the files that the same binary exported from it:
+//! Each archive holds the node's `data`, and the files that the same binary exported from it. Only `replayed` is needed
+//! for every store:
 //!
 //! | File | Command |
 //! |---|---|
@@ -10,15 +11,18 @@
 //! | `dump.ndjson`, `dump.csv` | `coracle dump`, likewise |
 //! | `replayed` | `coracle backup --from`, after the stop |
 //!
-//! For `redis`, `data` is the append-only directory of a Redis 7 server. To write the archives again:
+//! For `redis*`, `data` is the append-only directory of a Redis 7 server. To write the archives again:
 //!
 //! ```text
-//! CORACLE_BIN_0_1_3=$(cargo xtask released 0.1.3 | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
-//! cargo test -p coracle-tests --test integration released_data::fresh
+//! CORACLE_BIN_0_1_4=$(cargo xtask released 0.1.4) CORACLE_TEST_FULL=1 CORACLE_WRITE_FIXTURES=1 \
+//! cargo test -p coracle-tests --test integration -- fresh_data_of_0_1_4 fresh_cluster_of_0_1_4
 //! ```
 
+mod cluster;
 mod format_15;
+mod format_19;
 mod format_9;
+mod service;
 mod typed;
 
 use std::{
@@ -49,8 +53,8 @@ use coracle_tests::{
     node::Node,
     ports,
     redis::Redis,
-    release::{Release, V0_1_1, V0_1_2, V0_1_3},
-    scope::{has_redis, is_full_run},
+    release::{Release, V0_1_1, V0_1_2, V0_1_3, V0_1_4},
+    scope::{has_redis, is_full_run, require, runs_all_rounds},
     wait::TIMEOUT,
 };
 use tempfile::TempDir;
@@ -237,7 +241,7 @@ async fn write_tail(single: &Single) {
 
 /// Writes the contents of one archive with a release's binary.
 async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
-    let (folder, mut redis) = (tempfile::tempdir().unwrap(), (name == "redis").then(Redis::start));
+    let (folder, mut redis) = (tempfile::tempdir().unwrap(), name.starts_with("redis").then(Redis::start));
     let path = |name: &str| folder.path().join(name);
     let mut single = Single::start(|node| {
         node.program = Some(binary.to_owned());
@@ -251,8 +255,13 @@ async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
     if release.format >= V0_1_3.format {
         format_15::write(&single).await;
     }
-    for (export, file) in [("backup", "backup"), ("dump", "dump.ndjson"), ("dump", "dump.csv")] {
-        single.admin(&[export, &text(&path(file))]);
+    if release.format >= V0_1_4.format {
+        format_19::write(&single).await;
+    }
+    if name == "file" {
+        for (export, file) in [("backup", "backup"), ("dump", "dump.ndjson"), ("dump", "dump.csv")] {
+            single.admin(&[export, &text(&path(file))]);
+        }
     }
     let node = &mut single.cluster.nodes[0];
     node.signal(if name.ends_with("-killed") { "KILL" } else { "TERM" });
@@ -287,6 +296,9 @@ async fn check_keys(release: Release, single: &Single, user: Option<&str>) {
     }
     if release.format >= V0_1_3.format {
         format_15::check_keys(single, user).await;
+    }
+    if release.format >= V0_1_4.format {
+        format_19::check_keys(single, user).await;
     }
     let mut redis = single.redis(user);
     for (line, expected) in REDIS_READS {
@@ -360,7 +372,7 @@ fn check_replay(release: Release, name: &str, url: &str, folder: &Path) -> bool 
 
 /// Returns whether the last writes were only in the log.
 async fn check_fixture(release: Release, name: &str, folder: &Path) -> bool {
-    let mut redis = (name == "redis").then(Redis::start);
+    let mut redis = name.starts_with("redis").then(Redis::start);
     let (data, copy) = (folder.join("data"), tempfile::tempdir().unwrap());
     copy_folder(&data, copy.path());
     if let Some(redis) = &mut redis {
@@ -379,7 +391,7 @@ async fn check_fixture(release: Release, name: &str, folder: &Path) -> bool {
 
 async fn check_archives(release: Release, names: &[&str]) {
     let wanted = names.iter().filter(|name| ["file-killed", "sled-killed"].contains(name) || is_full_run());
-    for name in wanted.filter(|name| **name != "redis" || has_redis()) {
+    for name in wanted.filter(|name| !name.starts_with("redis") || has_redis()) {
         let has_tail = check_fixture(release, name, unpack(release, name).path()).await;
         let needs_tail = ["file-killed", "file-memory-killed"].contains(name);
         assert!(has_tail || !needs_tail, "{name}: the state already includes the entries to replay");
@@ -410,8 +422,9 @@ async fn check_dumps(release: Release) {
 }
 
 async fn check_fresh_data(release: Release, names: &[&str]) {
+    require!(runs_all_rounds());
     let Some(binary) = release.binary() else { return };
-    for name in names.iter().filter(|name| **name != "redis" || has_redis()) {
+    for name in names.iter().filter(|name| !name.starts_with("redis") || has_redis()) {
         let folder = write_fixture(release, name, &binary).await;
         pack_on_request(release, name, folder.path());
         // On a busy machine, the release may have flushed its last writes before it was killed.
@@ -477,4 +490,24 @@ async fn dumps_of_0_1_3_load_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fresh_data_of_0_1_3_opens_whole() {
     check_fresh_data(V0_1_3, &format_9::FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_data_of_0_1_4_opens_whole_and_replays_with_its_old_results() {
+    check_archives(V0_1_4, &format_19::FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_0_1_4_restores_whole() {
+    check_backup(V0_1_4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dumps_of_0_1_4_load_whole() {
+    check_dumps(V0_1_4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_data_of_0_1_4_opens_whole() {
+    check_fresh_data(V0_1_4, &format_19::FIXTURES).await;
 }

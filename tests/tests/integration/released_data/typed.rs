@@ -1,11 +1,11 @@
-//! A typed state machine's data directory and library backup from versions 0.1.2 and 0.1.3.
+//! A typed state machine's data directory and library backup from versions 0.1.2 to 0.1.4.
 //!
 //! Only a program can write these, so each archive comes from [`write`], compiled against that version's crates.
 
 use std::{fs::File, path::Path, time::Duration};
 
 use coracle::{MemoryNetwork, Recovery, StoreOptions, prelude::*};
-use coracle_tests::release::{V0_1_2, V0_1_3};
+use coracle_tests::release::{V0_1_2, V0_1_3, V0_1_4};
 use serde::{Deserialize, Serialize};
 
 use super::unpack;
@@ -87,6 +87,11 @@ async fn c26_typed_data_and_backup_of_0_1_2_open_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_typed_data_and_backup_of_0_1_3_open_whole() {
     check(unpack(V0_1_3, "typed").path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_typed_data_and_backup_of_0_1_4_open_whole() {
+    check(unpack(V0_1_4, "typed").path()).await;
 }
 
 /// Shows whether a failure of the other tests is about compatibility.
