@@ -14,7 +14,7 @@ use coracle_tests::{
     cluster::Cluster,
     files::wait_until_unlocked,
     ports,
-    release::{Release, V0_1_0, V0_1_2},
+    release::{Release, V0_1_0, V0_1_4},
     wait::eventually,
 };
 
@@ -77,17 +77,16 @@ async fn c26_version_0_1_0_rejects_a_switched_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_version_0_1_2_rejects_a_switched_directory() {
-    rejects_switched_directory(V0_1_2, &format!("unsupported cluster format {}", FORMAT_MAX + 1)).await;
+async fn c26_version_0_1_4_rejects_a_switched_directory() {
+    rejects_switched_directory(V0_1_4, "this version supports up to 19").await;
 }
 
 /// A node of the released version takes part in the bootstrap of a cluster with newer nodes, is upgraded, and is
 /// downgraded again.
-fn works_with_newer_nodes(release: Release, query: &str) {
-    let Some(released) = release.binary() else { return };
+#[test]
+fn c26_version_0_1_4_works_in_a_cluster_with_newer_nodes() {
+    let Some(released) = V0_1_4.binary() else { return };
     let mut cluster = Cluster::configured(3, &[], |nodes| {
-        let data = nodes[0].data.clone();
-        nodes[0].store_in_files(data, query);
         // The second such node keeps the cluster from switching its format.
         nodes[..2].iter_mut().for_each(|node| node.program = Some(released.clone()));
     });
@@ -107,15 +106,4 @@ fn works_with_newer_nodes(release: Release, query: &str) {
         if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
     assert_eq!(cluster.cli(&["scan", "--keys"]).expect(0).stdout, "after\nbefore\n");
-}
-
-#[test]
-fn c26_version_0_1_0_works_in_a_cluster_before_the_switch() {
-    // This version can only read the directory again if the newer one keeps the state in memory.
-    works_with_newer_nodes(V0_1_0, "?state=memory");
-}
-
-#[test]
-fn c26_version_0_1_2_works_in_a_cluster_with_newer_nodes() {
-    works_with_newer_nodes(V0_1_2, "");
 }

@@ -11,19 +11,26 @@ use coracle_tests::{
     http,
     ledger::Ledger,
     node::Node,
-    release::{Release, V0_1_2, V0_1_3},
+    release::{Release, V0_1_3, V0_1_4},
     state,
-    wait::{TIMEOUT, eventually},
+    wait::{TIMEOUT, eventually, wait_until},
 };
-use redis::Commands;
+use redis::{Commands, ExpireOption};
 
 use crate::rolling_upgrade::{check_downgrade, restart_with, wait_for_latest_format};
 
 const OPTIONS: [&str; 4] = ["--redis", "127.0.0.1:0", "--log-entries-max", "500"];
 
 /// Sets the hold in the environment, where releases without the option ignore it.
-fn hold(node: &mut Node, release: Release) {
+pub(crate) fn hold(node: &mut Node, release: Release) {
     node.variables.push(("CORACLE_HOLD_FORMAT".to_owned(), release.format.to_string()));
+}
+
+/// Restarts a node with the current version, and without its hold.
+#[track_caller]
+pub(crate) fn remove_hold(cluster: &mut Cluster, node: usize) {
+    cluster.nodes[node].variables.clear();
+    restart_with(cluster, node, None);
 }
 
 pub(crate) fn connect(node: &Node) -> redis::Connection {
@@ -59,6 +66,25 @@ fn write_collections(node: &Node, round: usize) {
     assert_eq!(sizes, (601 + round, 100 * (round + 1)));
 }
 
+/// Sets a TTL on a key and a field, lets another key expire, and checks the TTLs of this and all earlier rounds.
+#[track_caller]
+fn write_expiring(node: &Node, round: usize) {
+    const TTL_SECONDS: i64 = 7200;
+    let mut writes = redis::pipe();
+    writes.atomic().set_ex(format!("ttl-{round}"), 1, TTL_SECONDS as u64).pset_ex("ttl-short", 1, 20);
+    writes.hset("ttl-fields", round, 1).hexpire("ttl-fields", TTL_SECONDS, ExpireOption::NONE, round);
+    eventually("the TTLs are set", || writes.exec(&mut connect(node)).map_err(|error| error.to_string()));
+    wait_until("the key expires", || connect(node).exists("ttl-short") == Ok(false));
+    for round in 0..=round {
+        let mut reads = redis::pipe();
+        reads.ttl(format!("ttl-{round}")).httl("ttl-fields", round);
+        let (key, (field,)): (i64, (i64,)) =
+            eventually("the TTLs are read", || reads.query(&mut connect(node)).map_err(|error| error.to_string()));
+        let expected = TTL_SECONDS / 2..TTL_SECONDS + 10;
+        assert!(expected.contains(&key) && expected.contains(&field), "round {round}: {key} s, {field} s");
+    }
+}
+
 /// Checks that a release restores a backup from this version.
 #[track_caller]
 fn check_backup(cluster: &Cluster, released: &Path) {
@@ -80,6 +106,7 @@ async fn upgrade_roll_back_and_finalize(release: Release, configure: fn(&mut Nod
     });
     let ledger = Ledger::start(&cluster);
     write_collections(&cluster.nodes[0], 0);
+    write_expiring(&cluster.nodes[0], 0);
     for (round, program) in [(1, None), (2, Some(&*released)), (3, None)] {
         for node in 0..3 {
             restart_with(&mut cluster, node, program);
@@ -87,6 +114,7 @@ async fn upgrade_roll_back_and_finalize(release: Release, configure: fn(&mut Nod
         }
         // Node 0 goes on with a snapshot from this round, and the others with their logs.
         write_collections(&cluster.nodes[cluster.leader()], round);
+        write_expiring(&cluster.nodes[cluster.leader()], round);
         cluster.cli_at(0, &["snapshot", "--timeout=50s"]).expect(0);
         verify(&cluster);
         (0..3).for_each(|node| assert_eq!(cluster.status(node)["format"], release.format));
@@ -95,17 +123,18 @@ async fn upgrade_roll_back_and_finalize(release: Release, configure: fn(&mut Nod
     for node in 0..3 {
         let status = cluster.cli(&["status"]).expect(0).stdout;
         assert!(status.contains("The upgrade is not final") && status.contains("Disabled until then: "), "{status}");
-        cluster.nodes[node].variables.clear();
-        restart_with(&mut cluster, node, None);
+        remove_hold(&mut cluster, node);
         ledger.wait_for_progress();
     }
     wait_for_latest_format(&cluster);
     assert_eq!(cluster.status(0)["upgrade"]["final"], true);
     write_collections(&cluster.nodes[1], 4);
+    write_expiring(&cluster.nodes[1], 4);
     verify(&cluster);
     let acknowledged = ledger.stop().await;
     let mut written = state::read_node(&cluster.client_at(cluster.leader())).await.unwrap();
-    written.retain(|key, _| !["!redis!", "hash-", "ranked"].iter().any(|other| key.starts_with(other.as_bytes())));
+    written
+        .retain(|key, _| !["!redis!", "hash-", "ranked", "ttl-"].iter().any(|other| key.starts_with(other.as_bytes())));
     acknowledged.check(&written).unwrap();
     check_downgrade(&mut cluster, &released);
 }
@@ -121,8 +150,13 @@ async fn c26_held_cluster_in_sled_goes_back_to_0_1_3_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_held_cluster_goes_back_to_0_1_2_under_load() {
-    upgrade_roll_back_and_finalize(V0_1_2, |_| {}).await;
+async fn c26_held_cluster_in_files_goes_back_to_0_1_4_under_load() {
+    upgrade_roll_back_and_finalize(V0_1_4, |_| {}).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_held_cluster_in_sled_goes_back_to_0_1_4_under_load() {
+    upgrade_roll_back_and_finalize(V0_1_4, Node::store_in_sled).await;
 }
 
 /// Stores a member and a key whose rows are too long for sled before version 0.1.4.

@@ -16,8 +16,8 @@ use std::{
 use coracle_tests::{
     cluster::Cluster,
     ports,
-    release::{V0_1_2, V0_1_3},
-    scope::is_full_run,
+    release::{V0_1_3, V0_1_4},
+    scope::has_all_rounds,
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value};
@@ -112,16 +112,15 @@ fn compare(mode: Mode, cases: &[Case]) -> Vec<String> {
         let Err(error) = outcome else { continue };
         let is_expected = match case.expect {
             Expect::Works => false,
-            Expect::NeedsRoom | Expect::NeedsRoomForCopy => mode.is_full && error.contains("OOM"),
+            Expect::NeedsRoom => mode.is_full && error.contains("OOM"),
             Expect::ExceedsReadLimit => error.contains(&(256 << 20).to_string()),
         };
         failures.extend((!is_expected).then(|| format!("{}: {error}", case.name)));
     }
-    for release in [V0_1_2, V0_1_3] {
+    for release in [V0_1_3, V0_1_4] {
         let Some(program) = release.binary() else { continue };
         for ((case, new), old) in cases.iter().zip(&current).zip(run(Some(&program), mode, cases)) {
-            let is_exempt = new.is_err() && release == V0_1_2 && case.expect.is_exception();
-            if old.is_ok() && old != *new && !is_exempt {
+            if old.is_ok() && old != *new {
                 failures.push(format!("{}: {old:?} in {}, now {new:?}", case.name, release.version));
             }
         }
@@ -138,7 +137,7 @@ fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
         Mode { has_history: false, is_full: true, is_held: false },
         Mode { has_history: true, is_full: false, is_held: true },
     ];
-    let count = if is_long() || is_full_run() { modes.len() } else { 1 };
+    let count = if is_long() || has_all_rounds() { modes.len() } else { 1 };
     let failures: Vec<String> = modes.into_iter().take(count).flat_map(compare).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
@@ -148,17 +147,17 @@ fn is_long() -> bool {
 }
 
 #[test]
-fn single_collections_work_as_in_0_1_2_and_0_1_3() {
+fn single_collections_work_as_in_0_1_3_and_0_1_4() {
     in_each_mode(|mode| compare(mode, &cases::light(is_long())));
 }
 
 #[test]
-fn many_small_collections_work_as_in_0_1_2_and_0_1_3() {
+fn many_small_collections_work_as_in_0_1_3_and_0_1_4() {
     in_each_mode(|mode| compare(mode, &cases::around_the_entry_size(is_long())));
 }
 
 #[test]
-fn large_elements_work_as_in_0_1_2_and_0_1_3() {
+fn large_elements_work_as_in_0_1_3_and_0_1_4() {
     if is_long() {
         in_each_mode(|mode| {
             cases::around_the_read_limit(mode.has_history).flat_map(|case| compare(mode, &[case])).collect()

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -12,15 +13,15 @@ use std::{
 
 use coracle::level::procedure::{CollectionHead, PACKED};
 use coracle_tests::{
-    release::{Release, V0_1_1, V0_1_2, V0_1_3},
+    release::{Release, V0_1_1, V0_1_3, V0_1_4},
     wait::{eventually, wait_until},
 };
-use parking_lot::Mutex;
 use redis::{Commands, Connection, Direction, RedisResult};
 
 use super::{
+    format_hold::{hold, remove_hold},
     redis_clients::{connect, start},
-    rolling_upgrade::{restart_with, wait_for_latest_format},
+    rolling_upgrade::wait_for_latest_format,
 };
 
 /// Number of elements in each collection that no client touches during the upgrade.
@@ -55,14 +56,7 @@ impl Journal {
 }
 
 /// Starts a client that stays with one node. Returns it with the number of its completed rounds.
-///
-/// The client holds `turn` during each round.
-fn start_client(
-    address: String,
-    node: usize,
-    turn: Arc<Mutex<()>>,
-    is_over: Arc<AtomicBool>,
-) -> (JoinHandle<Journal>, Arc<AtomicUsize>) {
+fn start_client(address: String, node: usize, is_over: Arc<AtomicBool>) -> (JoinHandle<Journal>, Arc<AtomicUsize>) {
     let rounds = Arc::new(AtomicUsize::new(0));
     let completed = rounds.clone();
     let client = thread::spawn(move || {
@@ -70,7 +64,6 @@ fn start_client(
         for job in (node..).step_by(3).take_while(|_| !is_over.load(Ordering::Relaxed)) {
             // Before format 9, LMOVE starves beside clients that pause for less than a round takes.
             thread::sleep(Duration::from_millis(10) + 3 * last_round);
-            let _turn = turn.lock();
             let started = Instant::now();
             let Ok(mut connected) = connection.take().map_or_else(|| connect(&address), Ok) else { continue };
             match journal.work(&mut connected, job) {
@@ -135,16 +128,18 @@ fn check_jobs(connection: &mut Connection, journals: &[Journal]) {
     assert!(lost.len() <= journals.iter().map(|journal| journal.failed_pops).sum(), "lost jobs: {lost:?}");
 }
 
-fn upgrade_under_queue_traffic(release: Release) {
-    let Some(previous) = release.binary() else { return };
-    let (mut cluster, addresses) = start(|nodes| nodes.iter_mut().for_each(|it| it.program = Some(previous.clone())));
+/// Upgrades from a release's binary, or without one, from its cluster format.
+fn upgrade_under_queue_traffic(release: Release, program: Option<PathBuf>) {
+    let (mut cluster, addresses) = start(|nodes| {
+        for node in nodes {
+            node.program.clone_from(&program);
+            hold(node, release);
+        }
+    });
     let fill = || fill_idle(&mut connect(&addresses[0])?);
     eventually("the collections are written", || fill().map_err(|error| error.to_string()));
     let is_over = Arc::new(AtomicBool::new(false));
-    // Version 0.1.2 can lose concurrent writes to one collection when the leader changes, so its clients take turns.
-    let shared = Arc::new(Mutex::new(()));
-    let turn = || if release == V0_1_2 { shared.clone() } else { Arc::default() };
-    let clients = [0, 1, 2].map(|node| start_client(addresses[node].clone(), node, turn(), is_over.clone()));
+    let clients = [0, 1, 2].map(|node| start_client(addresses[node].clone(), node, is_over.clone()));
     let wait_for_progress = || {
         let goals = clients.each_ref().map(|(_, rounds)| rounds.load(Ordering::Relaxed) + 10);
         for ((client, rounds), goal) in clients.iter().zip(goals) {
@@ -156,7 +151,7 @@ fn upgrade_under_queue_traffic(release: Release) {
     for node in 0..3 {
         wait_for_progress();
         addresses.iter().for_each(|address| check_idle(address));
-        restart_with(&mut cluster, node, None);
+        remove_hold(&mut cluster, node);
     }
     wait_for_latest_format(&cluster);
     wait_for_progress();
@@ -168,8 +163,8 @@ fn upgrade_under_queue_traffic(release: Release) {
         let head = || tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(db.get(key)));
         wait_until(&format!("{key} is converted"), || {
             let head = head().unwrap().unwrap();
-            // Only collections that were created in format 15 can be packed.
-            CollectionHead::parse(&head).is_some() || (release == V0_1_3 && head.starts_with(PACKED))
+            // Only collections that were created in format 15 or later can be packed.
+            CollectionHead::parse(&head).is_some() || (release.format >= V0_1_3.format && head.starts_with(PACKED))
         });
     }
     for address in &addresses {
@@ -179,16 +174,18 @@ fn upgrade_under_queue_traffic(release: Release) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
-    upgrade_under_queue_traffic(V0_1_1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn c26_collections_from_0_1_2_survive_an_upgrade_under_queue_traffic() {
-    upgrade_under_queue_traffic(V0_1_2);
+async fn c26_collections_from_format_3_are_converted_under_queue_traffic() {
+    upgrade_under_queue_traffic(V0_1_1, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn c26_collections_from_0_1_3_survive_an_upgrade_under_queue_traffic() {
-    upgrade_under_queue_traffic(V0_1_3);
+    let Some(previous) = V0_1_3.binary() else { return };
+    upgrade_under_queue_traffic(V0_1_3, Some(previous));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn c26_collections_from_0_1_4_survive_an_upgrade_under_queue_traffic() {
+    let Some(previous) = V0_1_4.binary() else { return };
+    upgrade_under_queue_traffic(V0_1_4, Some(previous));
 }

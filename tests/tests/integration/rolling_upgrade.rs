@@ -8,9 +8,9 @@ use coracle_tests::{
     ledger::Ledger,
     node::Node,
     ports,
-    release::{Release, V0_1_0, V0_1_1, V0_1_2, V0_1_3},
+    release::{Release, V0_1_3, V0_1_4},
     state,
-    wait::{TIMEOUT, eventually, wait_until},
+    wait::{TIMEOUT, wait_until},
 };
 
 #[track_caller]
@@ -70,23 +70,13 @@ async fn upgrade_and_replace_under_load(release: Release) {
         ledger.wait_for_progress();
     }
     wait_for_latest_format(&cluster);
-    // Version 0.1.0 has no leases.
-    eventually("a lease is granted", || {
-        let granted = cluster.cli(&["lease", "grant", "1m"]);
-        if granted.code == Some(0) { Ok(()) } else { Err(granted.stderr) }
-    });
     check_ledger(&cluster, ledger).await;
     check_downgrade(&mut cluster, &released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_nodes_of_0_1_0_are_upgraded_and_downgraded_one_by_one_under_load() {
-    upgrade_and_replace_under_load(V0_1_0).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_nodes_of_0_1_2_are_upgraded_and_downgraded_one_by_one_under_load() {
-    upgrade_and_replace_under_load(V0_1_2).await;
+async fn c26_nodes_of_0_1_4_are_upgraded_and_downgraded_one_by_one_under_load() {
+    upgrade_and_replace_under_load(V0_1_4).await;
 }
 
 #[track_caller]
@@ -115,13 +105,8 @@ pub(crate) fn check_downgrade(cluster: &mut Cluster, older: &Path) {
     stop(node);
     node.program = Some(older.to_owned());
     node.start();
-    // Version 0.1.1 opens the database before it checks the identity, so a file with page checksums fails first.
-    let reason = match node.wait().code() {
-        Some(78) => "cluster format",
-        Some(74) => "Manual upgrade required",
-        other => panic!("exit code {other:?}: {}", node.log_tail()),
-    };
-    assert!(node.log_since_start().contains(reason), "{}", node.log_tail());
+    assert_eq!(node.wait().code(), Some(78), "{}", node.log_tail());
+    assert!(node.log_since_start().contains("cluster format"), "{}", node.log_tail());
     node.program = None;
     node.start();
     node.expect_ready();
@@ -207,16 +192,11 @@ async fn keeps_format_until_the_last_upgrade(release: Release) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_cluster_mixed_with_0_1_1_keeps_format_3_until_the_last_upgrade() {
-    keeps_format_until_the_last_upgrade(V0_1_1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_cluster_mixed_with_0_1_2_serves_redis_clients_under_either_leader() {
-    keeps_format_until_the_last_upgrade(V0_1_2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_cluster_mixed_with_0_1_3_serves_redis_clients_under_either_leader() {
     keeps_format_until_the_last_upgrade(V0_1_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_cluster_mixed_with_0_1_4_serves_redis_clients_under_either_leader() {
+    keeps_format_until_the_last_upgrade(V0_1_4).await;
 }

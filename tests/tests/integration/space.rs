@@ -4,14 +4,18 @@ use coracle_tests::{
     cli::{CommandOutput, coracle, coracle_with},
     cluster::Cluster,
     http, ports,
-    release::{V0_1_1, V0_1_2},
+    release::{V0_1_1, V0_1_4},
     scope::skip,
     small_disk::SmallDisk,
     wait::{eventually, eventually_correct},
 };
 use redis::Connection;
 
-use super::{redis_clients, rolling_upgrade::restart_with};
+use super::{
+    format_hold::{hold, remove_hold},
+    redis_clients,
+    rolling_upgrade::restart_with,
+};
 
 const QUOTA: &str = "quota exceeded";
 const LOW_SPACE: &str = "disk reserve";
@@ -85,9 +89,8 @@ fn c30_quota_holds_on_all_ports_and_engines_and_across_restarts() {
 }
 
 #[test]
-fn c26_data_of_0_1_1_is_counted_after_the_last_upgrade() {
-    let Some(previous) = V0_1_1.binary() else { return };
-    let (mut cluster, _) = start(|at, node| node.program = (at == 0).then(|| previous.clone()));
+fn c26_data_from_format_3_is_counted_after_the_switch() {
+    let (mut cluster, _) = redis_clients::start(|nodes| hold(&mut nodes[0], V0_1_1));
     // More keys than the switch itself counts.
     let lines: String = (1000..2000).map(|key| format!("{{\"key\":\"{key}\",\"value\":\"v\"}}\n")).collect();
     eventually("the keys are loaded", || {
@@ -95,17 +98,13 @@ fn c26_data_of_0_1_1_is_counted_after_the_last_upgrade() {
         if output.code == Some(0) { Ok(()) } else { Err(format!("{output:?}")) }
     });
     is_refused(&cluster, &["quota", "set", "1GiB"], "not supported");
-    cluster.nodes[0].kill();
-    cluster.nodes[0].wait();
-    cluster.nodes[0].program = None;
-    cluster.nodes[0].start();
-    cluster.nodes[0].expect_ready();
+    remove_hold(&mut cluster, 0);
     wait_for_all(&cluster, "data_bytes", 5000);
 }
 
 #[test]
-fn c26_quota_holds_in_a_cluster_mixed_with_0_1_2() {
-    let Some(previous) = V0_1_2.binary() else { return };
+fn c26_quota_holds_in_a_cluster_mixed_with_0_1_4() {
+    let Some(previous) = V0_1_4.binary() else { return };
     let (mut cluster, _) = start(|at, node| node.program = (at < 2).then(|| previous.clone()));
     succeeds(&cluster, &["put", "key", "value"]);
     succeeds(&cluster, &["quota", "set", "10B"]);

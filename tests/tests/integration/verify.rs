@@ -8,7 +8,7 @@ use coracle_tests::{
     files::wait_until_unlocked,
     http,
     prometheus::Prometheus,
-    release::{V0_1_1, V0_1_2},
+    release::{V0_1_1, V0_1_4},
     scope::skip,
     wait::{eventually, wait_until},
 };
@@ -110,10 +110,9 @@ fn c29_periodic_comparison_rebuilds_a_diverged_replica_without_an_operator() {
 }
 
 #[test]
-fn c26_cluster_mixed_with_0_1_1_starts_no_comparison() {
-    let Some(previous) = V0_1_1.binary() else { return };
+fn c26_cluster_in_format_3_starts_no_comparison() {
     let cluster = Cluster::configured(3, &[], |nodes| {
-        nodes[2].program = Some(previous.clone());
+        super::format_hold::hold(&mut nodes[2], V0_1_1);
         nodes[..2].iter_mut().for_each(|node| node.extra.extend(["--verify-interval".into(), "100ms".into()]));
     });
     cluster.cli(&["put", "a", "boat"]).expect(0);
@@ -123,8 +122,8 @@ fn c26_cluster_mixed_with_0_1_1_starts_no_comparison() {
 }
 
 #[test]
-fn c26_replicas_of_0_1_2_agree_with_newer_ones() {
-    let Some(previous) = V0_1_2.binary() else { return };
+fn c26_replicas_of_0_1_4_agree_with_newer_ones() {
+    let Some(previous) = V0_1_4.binary() else { return };
     let (cluster, addresses) = redis_clients::start(|nodes| nodes[2].program = Some(previous.clone()));
     for leader in [2, 0] {
         wait_until("the chosen node leads", || {

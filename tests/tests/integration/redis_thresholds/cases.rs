@@ -2,25 +2,15 @@
 
 use redis::{Cmd, Pipeline};
 
-use self::Expect::{ExceedsReadLimit, NeedsRoom, NeedsRoomForCopy, Works};
+use self::Expect::{ExceedsReadLimit, NeedsRoom, Works};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expect {
     Works,
     /// A full store may refuse the commands, if it does so in every release.
     NeedsRoom,
-    /// Exception: the entry would read more than 256 MiB, while all writes on every replica wait for it.
+    /// The entry would read more than 256 MiB, while all writes on every replica wait for it.
     ExceedsReadLimit,
-    /// Exception: to stay within that limit, the remaining elements are copied. Doing so on a full store would let the
-    /// data grow without a bound.
-    NeedsRoomForCopy,
-}
-
-impl Expect {
-    /// Returns whether the commands may fail although version 0.1.2 accepts them.
-    pub(super) fn is_exception(self) -> bool {
-        matches!(self, ExceedsReadLimit | NeedsRoomForCopy)
-    }
 }
 
 pub(super) struct Case {
@@ -177,7 +167,7 @@ pub(super) fn around_the_read_limit(has_history: bool) -> impl Iterator<Item = C
         (removing(count), (LIST, "LTRIM @ # -1", Works)),
         (removing(count), (STREAM, "XTRIM @ MAXLEN ~", Works)),
         (removing(count - 1), (HASH, "HDEL @ *", Works)),
-        (removing(count), (HASH, "HDEL @ *", NeedsRoomForCopy)),
+        (removing(count), (HASH, "HDEL @ *", NeedsRoom)),
         (Size { keys: count, len: 1, element_bytes }, (STRING, "DEL @", ExceedsReadLimit)),
     ];
     cases.into_iter().map(|(size, action)| case(0, size, action))
