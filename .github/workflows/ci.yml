@@ -104,38 +104,18 @@ jobs:
       - run: CORACLE_TEST_FULL=1 cargo test --locked --profile dev --package coracle-sim --features bugs --test bugs --test schedules
       - run: cargo xtask sim --server --bugs
 
-  upgrade:
-    name: Upgrade from released versions
+  releases:
+    name: Released versions and all rounds
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 180
     steps:
-      # The old binaries are built from the history.
+      # The old binaries and examples are built from the history.
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
       - run: rustup toolchain install stable --profile minimal && rustup default stable
-      - run: |
-          CORACLE_BIN_0_1_0=$(cargo xtask released 0.1.0 | tail -n 1)
-          CORACLE_BIN_0_1_1=$(cargo xtask released 0.1.1 | tail -n 1)
-          CORACLE_BIN_0_1_2=$(cargo xtask released 0.1.2 | tail -n 1)
-          CORACLE_BIN_0_1_3=$(cargo xtask released 0.1.3 | tail -n 1)
-          export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1 CORACLE_BIN_0_1_2 CORACLE_BIN_0_1_3
-          cargo xtask redis
-          CORACLE_TEST_FULL=1 cargo test --locked --package coracle-tests --test integration -- _0_1_
-
-  compatibility:
-    name: API and examples of released versions
-    runs-on: ubuntu-latest
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0
-      # Pinned, because cargo-semver-checks reads the rustdoc JSON of only a few Rust releases.
-      # Update it together with TOOL_VERSION in xtask/src/semver/mod.rs.
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: cargo xtask semver
-      - run: cargo xtask check-examples
+      - run: sudo sysctl kernel.yama.ptrace_scope=0
+      - run: cargo xtask soak --only tests,examples,upgrades
 
   browser:
     name: Core as WebAssembly

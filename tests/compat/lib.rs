@@ -1,1 +1,1 @@
-//! No code. `cargo xtask check-examples` copies the examples of each release into `examples/` and builds them here.
+//! No code. `cargo xtask check-examples` builds the last release's documented programs as a test of this package.

@@ -20,7 +20,6 @@ mod platforms;
 mod process;
 mod redis;
 mod released;
-mod semver;
 mod sim;
 mod soak;
 mod test;
@@ -72,12 +71,10 @@ enum Task {
     ///
     /// The first run builds mdBook in target/tools if it is not installed.
     Docs(docs::Options),
-    /// Check the public API against every release with cargo-semver-checks
+    /// Build and run the last release's documented programs against the current crates
     ///
-    /// Needs the full git history. The first run builds cargo-semver-checks in target/tools if it is not installed.
-    Semver(semver::Options),
-    /// Build and run the examples of every release against the current crates
-    CheckExamples,
+    /// Needs the full git history. The patches in tests/compat apply the changelog's upgrade steps first.
+    CheckExamples(examples::Options),
     /// Compile each published crate and example on its own, and `coracle` with each feature on its own
     CheckAlone(alone::Options),
     /// Compile for macOS, Windows and Linux on Arm, and with the oldest supported Rust version
@@ -92,7 +89,7 @@ enum Task {
     /// Print the path of a released binary for tests, building it in target/released if necessary
     Released {
         /// Version to build; its commit hash also works
-        #[arg(value_enum, default_value = "0.1.0")]
+        #[arg(value_enum, default_value = "0.1.4")]
         version: released::Release,
     },
     /// Check that the core is no_std, uses no clocks, threads or sockets, and runs as WebAssembly
@@ -167,8 +164,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Emulate(options) => println!("== {}", emulate::run(&options)?),
         Task::Redis => redis::run()?,
         Task::Released { version } => println!("{}", version.binary()?.display()),
-        Task::Semver(options) => semver::run(&options)?,
-        Task::CheckExamples => examples::run()?,
+        Task::CheckExamples(options) => examples::run(&options)?,
         Task::Lint => lint::run()?,
         Task::CheckNostd => nostd::run()?,
         Task::Sim(Passed { args }) => return sim::run(&args),

@@ -2,9 +2,7 @@
 
 use std::{
     env::consts::EXE_SUFFIX,
-    fmt,
-    fs::{self, File},
-    io::Write,
+    fmt, fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -25,6 +23,8 @@ pub(crate) enum Release {
     V0_1_2,
     #[value(name = "0.1.3", alias = "99356d0d")]
     V0_1_3,
+    #[value(name = "0.1.4", alias = "6b2b1771")]
+    V0_1_4,
 }
 
 impl fmt::Display for Release {
@@ -34,6 +34,7 @@ impl fmt::Display for Release {
             Release::V0_1_1 => "0.1.1",
             Release::V0_1_2 => "0.1.2",
             Release::V0_1_3 => "0.1.3",
+            Release::V0_1_4 => "0.1.4",
         })
     }
 }
@@ -45,6 +46,7 @@ impl Release {
             Release::V0_1_1 => "62e287fd",
             Release::V0_1_2 => "41b66b7d",
             Release::V0_1_3 => "99356d0d",
+            Release::V0_1_4 => "6b2b1771",
         }
     }
 
@@ -54,7 +56,7 @@ impl Release {
     }
 
     /// Returns the directory that caches this version's build products.
-    pub(crate) fn folder(self) -> PathBuf {
+    fn folder(self) -> PathBuf {
         root().join("target/released").join(self.to_string())
     }
 
@@ -99,9 +101,8 @@ fn build_command(source: &Path) -> Result<Command> {
     let examples = source.join("crates/server/examples");
     fs::create_dir_all(&examples)?;
     fs::write(examples.join("empty.rs"), "//! Enables dev-dependencies.\nfn main() {}\n")?;
-    add_archive_dependencies(source)?;
     let mut build = cargo();
-    build.current_dir(source).args(["build", "--offline", "--workspace", "--bin", "coracle", "--example", "empty"]);
+    build.current_dir(source).args(["build", "--locked", "--workspace", "--bin", "coracle", "--example", "empty"]);
     // Only intermediate files are shared, so `target/debug/coracle` remains the current version.
     build.env("CARGO_BUILD_BUILD_DIR", root().join("target")).arg("--target-dir").arg(source.join("target"));
     build.args(["--config=profile.dev.debug=false", "--config=profile.dev.incremental=false"]);
@@ -111,22 +112,6 @@ fn build_command(source: &Path) -> Result<Command> {
         build.arg(format!("--config=profile.dev.package.coracle-{package}.opt-level=0"));
     }
     Ok(build)
-}
-
-/// Adds the archive's dependencies as dev-dependencies, because they enable features of tokio and other shared crates.
-/// An offline build adds the versions that were downloaded for the current one to the release's lock file.
-fn add_archive_dependencies(source: &Path) -> Result<()> {
-    for workspace in [&root(), source] {
-        stdout_of(cargo().current_dir(workspace).args(["fetch", "--locked"]))?;
-    }
-    let current = fs::read_to_string(root().join("Cargo.toml"))?;
-    let mut manifest = File::options().append(true).open(source.join("crates/server/Cargo.toml"))?;
-    writeln!(manifest, "\n[target.'cfg(all())'.dev-dependencies]")?;
-    for start in ["age = ", "object_store = "] {
-        let line = current.lines().find(|line| line.starts_with(start));
-        writeln!(manifest, "{}", line.with_context(|| format!("no line in Cargo.toml starts with {start:?}"))?)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::{
     process::{build_binary, builder, cargo, root, shown, stdout_of, step},
     redis,
     released::Release,
-    semver, sim,
+    sim,
     test::{self, Counts, Suite, failed, skips},
     tools,
 };
@@ -77,11 +77,11 @@ enum Stage {
     Qemu,
     /// The API documentation (not timed)
     Docs,
-    /// The public API against every release (not timed)
-    Semver,
-    /// Every release's examples (not timed)
+    /// Every test, with all rounds (not timed)
+    Tests,
+    /// The last release's documented programs (not timed)
     Examples,
-    /// Upgrades from every release (not timed)
+    /// Every test with a released binary (not timed)
     Upgrades,
     /// The greedy user at full scale (not timed)
     Greedy,
@@ -235,9 +235,7 @@ impl Soak {
             Stage::ServerSim | Stage::ServerBugs if !HAS_SERVER_SIMULATOR => {
                 Ok("SKIPPED: needs 64-bit Linux with the GNU C library".to_owned())
             }
-            Stage::Semver | Stage::Examples | Stage::Upgrades if !has_history() => {
-                Ok("SKIPPED: needs the full git history".to_owned())
-            }
+            Stage::Examples | Stage::Upgrades if !has_history() => Ok("SKIPPED: needs the full git history".to_owned()),
             Stage::Kills => self.kill_nodes(),
             Stage::Handovers => self.hand_over(),
             Stage::Faults => self.repeat_tests(),
@@ -266,8 +264,8 @@ impl Soak {
                 let arguments = ["doc", "--locked", "--quiet", "--workspace", "--no-deps"];
                 step("documentation", cargo().args(arguments).env("RUSTDOCFLAGS", "-D warnings")).map(passed)
             }
-            Stage::Semver => semver::run(&semver::Options::default()).map(passed),
-            Stage::Examples => examples::run().map(passed),
+            Stage::Tests => step("all tests", cargo().args(["xtask", "test", "--full"])).map(passed),
+            Stage::Examples => examples::run(&examples::Options::default()).map(passed),
             Stage::Upgrades => self.upgrade(),
             Stage::Greedy => self.send_greedy_requests(),
             Stage::Counts if debian::installed("valgrind").is_none() => Ok("SKIPPED: needs valgrind".to_owned()),

@@ -55,11 +55,8 @@ fn check_text(name: &str, text: &str, findings: &mut Findings) {
     if !is_rust || text.starts_with(GENERATED) {
         return;
     }
-    // The programs in tests/released never change.
-    if !name.starts_with("tests/released/") {
-        let fault = |number| format!("{name}:{number}: comment is wider than {COLUMNS_MAX} columns; wrap it");
-        findings.faults.extend(wide_comments(text).into_iter().map(fault));
-    }
+    let fault = |number| format!("{name}:{number}: comment is wider than {COLUMNS_MAX} columns; wrap it");
+    findings.faults.extend(wide_comments(text).into_iter().map(fault));
 }
 
 /// Returns the numbers of the comment lines that are too wide. Tables, code blocks and lone links cannot be wrapped.
@@ -124,7 +121,7 @@ mod tests {
         ];
         let source = lines.join("\n");
         assert_eq!(wide_comments(&source), [2, 7, 11]);
-        assert_eq!((faults("a.rs", &source).len(), faults("tests/released/a.rs", &source).len()), (3, 0));
+        assert_eq!(faults("a.rs", &source).len(), 3);
     }
 
     #[test]
