@@ -8,7 +8,6 @@ from _steps import with_id
 
 NOT_RUN = {
     "upgrading.md#reversible-upgrades": "needs the previous release; the format_hold tests run these steps with it",
-    "upgrading.md#upgrade-from-010": "needs version 0.1.0",
 }
 
 
