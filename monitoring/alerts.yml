@@ -1,4 +1,5 @@
 # Prometheus alerting rules. They assume the job name `coracle`, as in prometheus.yml.
+# On a node with several groups, each group's metrics have a `group` label, but the node's own, such as readiness, do not.
 groups:
   - name: coracle
     rules:
@@ -25,21 +26,21 @@ groups:
           summary: "{{ $labels.instance }} is running but cut off from the leader"
           description: "The cluster may not survive another node failure. Check the node's log, peer port and certificate. If it was removed from the cluster, stop it."
       - alert: CoracleNodeNotReady
-        expr: coracle_ready == 0 and coracle_has_leader == 1
+        expr: coracle_ready == 0 and ignoring (group) coracle_has_leader == 1
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot serve requests"
           description: "`coracle status` and /health/ready show the reason."
       - alert: CoracleStalled
-        expr: coracle_problems{kind=~"commit-stalled|apply-stalled|storage-stalled|reads-failing|withdrawn"} > 0
+        expr: sum without (severity) (coracle_problems{kind=~"commit-stalled|apply-stalled|storage-stalled|reads-failing|withdrawn"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is running but cannot serve requests ({{ $labels.kind }})"
           description: "`coracle status` shows the cause and the next step. Do not stop a withdrawn node before you have backed it up."
       - alert: CoracleNetworkFault
-        expr: coracle_problems{kind=~"replication-stalled|writes-failing|other-cluster"} > 0
+        expr: sum without (severity) (coracle_problems{kind=~"replication-stalled|writes-failing|other-cluster"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -170,14 +171,14 @@ groups:
           description: "Check the network and the disks, or raise --election-timeout."
       - alert: CoracleRequestsFail
         expr: >-
-          sum by (instance) (rate(coracle_request_failures_total[5m]))
-          > 0.05 * sum by (instance) (rate(coracle_request_duration_seconds_count[5m]))
+          sum by (instance, group) (rate(coracle_request_failures_total[5m]))
+          > 0.05 * sum by (instance, group) (rate(coracle_request_duration_seconds_count[5m]))
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "More than 5% of requests to {{ $labels.instance }} are failing"
       - alert: CoracleCommitsSlow
-        expr: histogram_quantile(0.99, sum by (le) (rate(coracle_commit_duration_seconds_bucket[5m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (group, le) (rate(coracle_commit_duration_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:

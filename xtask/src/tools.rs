@@ -10,12 +10,13 @@ use crate::{
 };
 
 /// Programs with their Debian packages.
-const TOOLS: [(&str, &str); 5] = [
+const TOOLS: [(&str, &str); 6] = [
     ("strace", "strace"),
     ("mkfs.xfs", "xfsprogs"),
     ("mkfs.ext4", "e2fsprogs"),
     ("mkfs.btrfs", "btrfs-progs"),
     ("prometheus", "prometheus"),
+    ("promtool", "prometheus"),
 ];
 
 pub(crate) fn run() -> Result<()> {

@@ -7,6 +7,8 @@ use anyhow::Result;
 use crate::{bench, conda, redis, tools};
 
 const ETCD_VARIABLE: &str = "CORACLE_TEST_ETCD";
+const HELM_VARIABLE: &str = "CORACLE_TEST_HELM";
+const HELM_VERSION: &str = "4.2.0";
 const SEAWEEDFS_VARIABLE: &str = "CORACLE_TEST_SEAWEEDFS";
 const SEAWEEDFS_VERSION: &str = "4.18";
 
@@ -20,9 +22,17 @@ pub(super) fn download() -> Vec<(&'static str, PathBuf)> {
     if cfg!(target_os = "linux") {
         reported(tools::run());
     }
-    let programs =
-        [(redis::SERVER_VARIABLE, redis::server()), (ETCD_VARIABLE, bench::etcd()), (SEAWEEDFS_VARIABLE, seaweedfs())];
+    let programs = [
+        (redis::SERVER_VARIABLE, redis::server()),
+        (ETCD_VARIABLE, bench::etcd()),
+        (HELM_VARIABLE, helm()),
+        (SEAWEEDFS_VARIABLE, seaweedfs()),
+    ];
     programs.into_iter().filter_map(|(variable, program)| Some((variable, reported(program)?))).collect()
+}
+
+fn helm() -> Result<PathBuf> {
+    Ok(conda::provide(&["kubernetes-helm".to_owned()], HELM_VERSION, &[])?.join("bin/helm"))
 }
 
 /// Returns an S3 server.

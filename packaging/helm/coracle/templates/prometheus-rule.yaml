@@ -10,7 +10,9 @@
 {{- $spec := .Files.Get "files/alerts.yml" | fromYaml }}
 {{- range $spec.groups }}
 {{- range .rules }}
-{{- $expr := regexReplaceAll `coracle_\w+` .expr (printf "${0}{%s}" $targets) | replace `job="coracle"` $targets }}
+{{- /* A metric has at most one selector, so the targets join any labels that the rule already selects. */ -}}
+{{- $expr := regexReplaceAll `(coracle_\w+)(?:\{([^}]*)\})?` .expr (printf "${1}{%s,${2}}" $targets) }}
+{{- $expr = $expr | replace ",}" "}" | replace `job="coracle"` $targets }}
 {{- $_ := set . "expr" $expr }}
 {{- $_ := merge .labels (dict "namespace" $.Release.Namespace "release" $.Release.Name) }}
 {{- end }}
