@@ -1,12 +1,12 @@
 //! The JSON gateway, which converts requests and responses according to the protocol's descriptors.
 
-use std::{convert::Infallible, sync::LazyLock};
+use std::{convert::Infallible, iter, sync::LazyLock};
 
 use bytes::{Buf, Bytes};
 use coracle_listener::{Account, Purpose, cpu};
 use coracle_proto::etcd::FILE_DESCRIPTOR_SET;
 use coracle_proto::framing::PREFIX_BYTES;
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use prost::Message;
@@ -89,11 +89,20 @@ pub(crate) async fn respond(method: Method, mut responses: Messages, account: Ac
         encode(output, message, &mut text)?;
         return Ok(response(StatusCode::OK, text));
     }
-    let lines = stream::iter(first.map(Ok))
-        .chain(responses)
-        .then(move |messages| lines(output.clone(), messages, account.clone()));
-    let frames = lines.map(|lines| Ok::<_, Infallible>(Frame::data(lines)));
+    // etcd's gateway sends each message as one HTTP chunk, and some clients parse chunk by chunk.
+    let owner = account.clone();
+    let messages = stream::iter(first.map(Ok)).chain(responses).map_ok(move |batch| one_by_one(batch, &owner));
+    let lines = messages.try_flatten().then(move |message| line(output.clone(), message, account.clone()));
+    let frames = lines.map(|line| Ok::<_, Infallible>(Frame::data(line)));
     Ok(response(StatusCode::OK, Bytes::new()).map(|_| Body::new(StreamBody::new(frames))))
+}
+
+/// Splits a batch of gRPC messages. It stays charged while any of them waits for the client to read an earlier one.
+fn one_by_one(mut batch: Bytes, account: &Account) -> impl Stream<Item = Result<Bytes>> + use<> {
+    if take_message(&mut batch.clone()).is_some_and(|first| PREFIX_BYTES + first.len() < batch.len()) {
+        batch = account.reservation(Purpose::Read).attach(batch);
+    }
+    stream::iter(iter::from_fn(move || take_message(&mut batch)).map(Ok))
 }
 
 /// Declares the conversion of this many bytes. Their size as JSON stays charged while it waits for a thread.
@@ -103,20 +112,14 @@ async fn spend(account: &Account, bytes: usize) {
     cpu::spend(BYTE_COST * bytes).await;
 }
 
-/// Returns a line for each of a stream's messages, or for its error.
-async fn lines(output: MessageDescriptor, messages: Result<Bytes>, account: Account) -> Bytes {
-    spend(&account, messages.as_ref().map_or(0, Bytes::len)).await;
-    let mut lines = Vec::new();
-    let encoded = messages.and_then(|mut messages| {
-        while let Some(message) = take_message(&mut messages) {
-            lines.extend(br#"{"result":"#);
-            encode(output.clone(), message, &mut lines)?;
-            lines.extend(b"}\n");
-        }
-        Ok(())
-    });
+/// Returns the line for a stream's message, or for its error.
+async fn line(output: MessageDescriptor, message: Result<Bytes>, account: Account) -> Bytes {
+    spend(&account, message.as_ref().map_or(0, Bytes::len)).await;
+    let mut line = br#"{"result":"#.to_vec();
+    let encoded = message.and_then(|message| encode(output, message, &mut line));
+    line.extend(b"}\n");
     cpu::settle();
-    let Err(status) = encoded else { return lines.into() };
+    let Err(status) = encoded else { return line.into() };
     let code = status.code() as i32;
     let http_code = http_status(status.code()).as_u16();
     let error = json!({ "grpc_code": code, "code": code, "http_code": http_code, "message": status.message() });

@@ -9,12 +9,12 @@ use coracle_etcd::pb;
 use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
     time::timeout,
 };
 
-use crate::common::{DEADLINE, Etcd, Watch, put, watch_all};
+use crate::common::{DEADLINE, Etcd, Watch, grant, put, watch_all};
 
 /// Returns the status and the body of the response.
 pub(crate) async fn post(etcd: &Etcd, path: &str, headers: &str, body: &str) -> (u16, Value) {
@@ -33,6 +33,80 @@ pub(crate) async fn send(etcd: &Etcd, request: &str, headers: &str, body: &str) 
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
+
+/// A streaming response, read like etcd3gw does: each HTTP chunk is parsed on its own.
+pub(crate) struct Chunks(BufReader<TcpStream>);
+
+impl Chunks {
+    async fn open(etcd: &Etcd, path: &str, body: &str) -> Chunks {
+        Chunks::over(TcpStream::connect(etcd.address).await.unwrap(), path, body).await
+    }
+
+    pub(crate) async fn over(stream: TcpStream, path: &str, body: &str) -> Chunks {
+        let mut stream = BufReader::new(stream);
+        let request =
+            format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert_ne!(stream.read_line(&mut head).await.unwrap(), 0, "{head}");
+        }
+        Chunks(stream)
+    }
+
+    /// Waits until the next chunk begins to arrive.
+    pub(crate) async fn wait_for_data(&mut self) {
+        timeout(DEADLINE, self.0.fill_buf()).await.unwrap().unwrap();
+    }
+
+    pub(crate) async fn next(&mut self) -> Value {
+        let mut len = String::new();
+        timeout(DEADLINE, self.0.read_line(&mut len)).await.unwrap().unwrap();
+        let mut chunk = vec![0; usize::from_str_radix(len.trim_end(), 16).unwrap() + 2];
+        self.0.read_exact(&mut chunk).await.unwrap();
+        serde_json::from_slice::<Value>(&chunk).expect("a chunk is not one message")["result"].take()
+    }
+
+    async fn expect_events(&mut self, mut count: usize) {
+        while count > 0 {
+            count -= self.next().await["events"].as_array().map_or(0, Vec::len);
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_chunk_of_a_watch_is_one_message() {
+    let (_cluster, etcd) = Etcd::start().await;
+    // The responses for two watchers become ready together.
+    let mut live = Chunks::open(&etcd, "/v3/watch", &r#"{"create_request": {"key": "YQ=="}}"#.repeat(2)).await;
+    assert_eq!([&live.next().await["created"], &live.next().await["created"]], [true, true]);
+    for bytes in [1, 13_000, 1_000_000, 1] {
+        put(&etcd.client, "a", vec![7; bytes]).await.unwrap();
+    }
+    live.expect_events(8).await;
+
+    let first = put(&etcd.client, "b", "0").await.unwrap();
+    for _ in 1..200 {
+        put(&etcd.client, "b", "1").await.unwrap();
+    }
+    let resume = json!({ "create_request": { "key": "Yg==", "start_revision": first } });
+    Chunks::open(&etcd, "/v3/watch", &resume.to_string()).await.expect_events(200).await;
+}
+
+#[tokio::test]
+async fn each_chunk_of_renewals_and_of_an_election_is_one_message() {
+    let (_cluster, etcd) = Etcd::start().await;
+    let lease = grant(&etcd.client, 600).await;
+    let mut renewals = Chunks::open(&etcd, "/v3/lease/keepalive", &json!({ "ID": lease }).to_string().repeat(3)).await;
+    for _ in 0..3 {
+        assert_eq!(renewals.next().await["ID"], lease.to_string());
+    }
+    let value = "AAAA".repeat(10_000);
+    let campaign = json!({ "name": "ZQ==", "lease": lease, "value": value });
+    assert_eq!(post(&etcd, "/v3/election/campaign", "", &campaign.to_string()).await.0, 200);
+    let mut leaders = Chunks::open(&etcd, "/v3/election/observe", r#"{"name": "ZQ=="}"#).await;
+    assert_eq!(leaders.next().await["kv"]["value"], value);
 }
 
 #[tokio::test]

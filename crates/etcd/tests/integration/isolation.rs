@@ -2,12 +2,17 @@
 
 use coracle::{level::WriteBatch, testing::TestCluster};
 use coracle_etcd::pb::{self, request_op::Request, response_op::Response, watch_request::RequestUnion};
+use coracle_service::{Port, Server};
 use futures_util::stream;
-use tokio::time::timeout;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpSocket, TcpStream},
+    time::timeout,
+};
 
 use crate::{
     common::{DEADLINE, Etcd, Watch, all, bytes, compact, connect, grant, put, range, revision, watch_all},
-    gateway::post,
+    gateway::{Chunks, post},
 };
 
 async fn start() -> (TestCluster, Etcd) {
@@ -142,4 +147,38 @@ async fn thousands_of_renewals_at_once_are_all_answered() {
     for _ in 0..RENEWALS {
         assert_eq!(timeout(DEADLINE, responses.message()).await.unwrap().unwrap().unwrap().ttl, 600);
     }
+}
+
+/// Returns the reserved client memory from the metrics.
+async fn client_memory(http: std::net::SocketAddr) -> f64 {
+    let mut stream = TcpStream::connect(http).await.unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    text.lines().find_map(|line| line.strip_prefix("coracle_client_memory_bytes ")).unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn c34_json_message_stays_charged_until_its_client_reads_it() {
+    const VALUE_BYTES: usize = 1_020_000;
+    let cluster = TestCluster::start(1).await;
+    let server = Server::builder().grpc("127.0.0.1:0").http("127.0.0.1:0").etcd(true);
+    let server = server.serve(&cluster.node(0)).await.unwrap();
+    let [api, http] = [Port::Grpc, Port::Http].map(|port| server.address(port).unwrap());
+    // One message holds the whole revision, and is larger than the socket buffers.
+    let mut batch = WriteBatch::new();
+    (0..4).for_each(|number| _ = batch.put(format!("a{number}"), vec![7; VALUE_BYTES]));
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(64 << 10).unwrap();
+    let body = r#"{"create_request": {"key": "YQ==", "range_end": "Yg=="}}"#;
+    let mut watch = Chunks::over(socket.connect(api).await.unwrap(), "/v3/watch", body).await;
+    assert_eq!(watch.next().await["created"], true);
+
+    cluster.node(0).db().write(batch).await.unwrap();
+
+    watch.wait_for_data().await;
+    let json_bytes = (4 * VALUE_BYTES / 3 * 4) as f64;
+    assert!(client_memory(http).await > json_bytes);
+    assert_eq!(watch.next().await["events"].as_array().unwrap().len(), 4);
+    cluster.wait_until("the message is released", async || client_memory(http).await < json_bytes).await;
 }

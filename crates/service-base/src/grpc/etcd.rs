@@ -13,7 +13,11 @@ use http_body::Body as _;
 use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tonic::{Status, body::Body, codegen::http::Request};
+use tonic::{
+    Status,
+    body::Body,
+    codegen::http::{Request, Version},
+};
 
 use super::{
     gate::Right,
@@ -145,7 +149,11 @@ impl EtcdClient {
     pub(super) async fn respond(&self, api: &Api, request: Request<RequestBody>, activity: Activity) -> HttpResponse {
         let uri = request.uri().clone();
         let limits = &api.kv.limits;
-        let is_stream = coracle_etcd::is_stream(uri.path());
+        let kind = match coracle_etcd::is_stream(uri.path()) {
+            true if request.version() < Version::HTTP_2 => BodyKind::WholeFrames,
+            true => BodyKind::ResponseStream,
+            false => BodyKind::Response,
+        };
         let meter = Meter::new(&activity);
         let response = async {
             if !coracle_etcd::is_probe(uri.path()) {
@@ -166,7 +174,6 @@ impl EtcdClient {
         };
         let response = response.await.unwrap_or_else(|status: Status| refuse(uri.path(), status));
         meter.mark_answered();
-        let kind = if is_stream { BodyKind::ResponseStream } else { BodyKind::Response };
         response.map(|body| {
             // A whole JSON response has a length, which old HTTP clients need.
             let body = if body.size_hint().exact().is_some() { body } else { in_pieces(body, meter.clone()) };

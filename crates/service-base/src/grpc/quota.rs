@@ -217,6 +217,10 @@ pub(crate) enum BodyKind {
     Response,
     /// A streaming response.
     ResponseStream,
+    /// A streaming response over HTTP/1, where clients rely on each frame being one chunk. hyper queues a frame without
+    /// a copy, so it stays charged until the socket has taken all of it.
+    #[cfg(feature = "etcd")]
+    WholeFrames,
 }
 
 /// Body whose bytes count towards the budget as soon as they arrive or are encoded. A response frame counts until the
@@ -253,6 +257,10 @@ impl<B> MeteredBody<B> {
 
     /// Returns the next chunk from the latest frame.
     fn next_chunk(&mut self) -> bytes::Bytes {
+        #[cfg(feature = "etcd")]
+        if self.kind == BodyKind::WholeFrames {
+            return std::mem::take(&mut self.rest);
+        }
         let len = self.rest.len().min(CHUNK_BYTES_MAX);
         self.rest.split_to(len)
     }
@@ -274,7 +282,7 @@ where
         match self.kind {
             BodyKind::Request if self.meter.bytes() > INLINE_BYTES_MAX => ready!(cpu::poll_offloaded(cx)),
             BodyKind::Request => {}
-            BodyKind::Response | BodyKind::ResponseStream => self.meter.release_all(),
+            _ => self.meter.release_all(),
         }
         let frame = match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => frame,
