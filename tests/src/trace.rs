@@ -110,8 +110,12 @@ impl Trace {
     /// Returns whether the file's name was durable at `to`: it was not renamed after `from`, or its folder was synced
     /// after that.
     fn has_durable_name(&self, path: &str, from: usize, to: usize) -> bool {
-        let quoted = format!("\"{path}\"");
-        let is_rename = |call: &&Call| call.name.starts_with("rename") && call.arguments.contains(&quoted);
+        // The quoted names may be relative to the directory in the first argument.
+        let names = |call: &Call, name: &str| Path::new(&call.path).join(name) == Path::new(path);
+        let is_rename = |call: &&Call| {
+            call.name.starts_with("rename")
+                && call.arguments.split('"').skip(1).step_by(2).any(|name| names(call, name))
+        };
         let Some(rename) = self.calls.iter().filter(is_rename).find(|call| call.begins > from && call.ends < to) else {
             return true;
         };
@@ -204,8 +208,9 @@ mod tests {
 
     #[test]
     fn renamed_file_requires_a_sync_of_its_folder() {
-        let rename = "7 rename(\"/x/db\", \"/x/new\") = 0\n";
-        assert!(check(&[WRITE, SYNC, rename, PRINT]).unwrap_err().contains("folder"));
-        assert_eq!(check(&[WRITE, SYNC, rename, "7 fsync(4</x>) = 0\n", PRINT]), Ok(()));
+        for rename in ["7 rename(\"/x/db\", \"/x/new\") = 0\n", "7 renameat(4</x>, \"db\", 4</x>, \"new\") = 0\n"] {
+            assert!(check(&[WRITE, SYNC, rename, PRINT]).unwrap_err().contains("folder"));
+            assert_eq!(check(&[WRITE, SYNC, rename, "7 fsync(4</x>) = 0\n", PRINT]), Ok(()));
+        }
     }
 }

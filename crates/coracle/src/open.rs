@@ -17,8 +17,8 @@ use crate::{BuildError, StorageUrl, multi_transport::MultiTransport, storage_url
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct StoreOptions {
-    /// Whether to accept a storage server that can lose acknowledged writes or does not expose its settings. The store
-    /// reports its actual durability.
+    /// Whether to accept storage that can lose acknowledged writes: a storage server with weak or hidden settings, or a
+    /// directory on tmpfs, ramfs or overlayfs for a node with a non-loopback address.
     pub allow_weaker_durability: bool,
     /// Memory for the `file:` storage page cache and write buffers, in bytes. It is allocated on demand.
     /// Default: 1/32 of the machine's or container's memory, between 32 and 256 MiB.
@@ -28,7 +28,7 @@ pub struct StoreOptions {
 }
 
 impl StoreOptions {
-    /// Sets whether to accept a storage server that can lose acknowledged writes.
+    /// Sets whether to accept storage that can lose acknowledged writes.
     #[must_use]
     pub fn allow_weaker_durability(mut self, is_allowed: bool) -> StoreOptions {
         self.allow_weaker_durability = is_allowed;
@@ -75,7 +75,7 @@ pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<O
     }
     match url {
         #[cfg(feature = "file-redb")]
-        StorageUrl::File { path, .. } if DirectoryState::exists(path)? => {
+        StorageUrl::File { path, .. } if DirectoryState::exists(&coracle_storage::files::Directory::by_name(path))? => {
             use coracle_storage_file::{FileOptions, FileStore};
             let state = Arc::new(DirectoryState::of_stopped_node(path)?);
             Ok(Some(Arc::new(FileStore::open_with(path, FileOptions::default(), state)?)))
@@ -156,7 +156,9 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
     options.segment_bytes = coracle_storage::internal::simulator::limit(options.segment_bytes, 256 << 10);
     Ok(Arc::new(match state {
         StateEngine::Disk => {
-            FileStore::open_with(path, options, Arc::new(DirectoryState::new(path, Some(budget), hold)?))?
+            let directory = FileStore::create_directory(path)?;
+            let state = DirectoryState::new(directory.clone(), Some(budget), hold)?;
+            FileStore::open_in(directory, options, Arc::new(state))?
         }
         StateEngine::Memory => FileStore::open(path, options, memory_store()?)?,
     }))

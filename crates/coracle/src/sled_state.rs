@@ -8,7 +8,10 @@ use std::{
 };
 
 use coracle_core::Index;
-use coracle_storage::{KvEngine, KvStore, Result, ScanRange, StorageError, Store, files};
+use coracle_storage::{
+    KvEngine, KvStore, Result, ScanRange, StorageError, Store,
+    files::{self, Directory},
+};
 use coracle_storage_file::StoreKvEngine;
 use coracle_storage_redb::{RedbEngine, RedbOptions};
 use coracle_storage_sled::{SledOptions, SledStore};
@@ -23,17 +26,17 @@ const PAGE_BYTES: usize = 4 << 20;
 const PROGRESS: Duration = Duration::from_secs(5);
 
 /// Migrates the sled database at `old` to a redb database at `new`. Returns the sled database if it has to stay in use.
-pub(crate) fn migrate(old: &Path, new: &Path) -> Result<Option<Arc<dyn KvEngine>>> {
-    match copy_groups(old, new) {
-        Ok(()) => files::replace(&old.join(MIGRATED), b"")?,
+pub(crate) fn migrate(dir: &Directory, old: &Path, new: &Path) -> Result<Option<Arc<dyn KvEngine>>> {
+    match copy_groups(dir, old, new) {
+        Ok(()) => dir.replace(&old.join(MIGRATED), b"")?,
         Err(error) if is_no_space(&error) => {
             tracing::warn!(%error, "not enough disk space to migrate the key-value data; using sled and retrying at the next start");
-            files::remove(new)?;
-            return open(old).map(Some);
+            dir.remove(new)?;
+            return open(dir, old).map(Some);
         }
         Err(error @ StorageError::Damaged { .. }) => {
-            files::remove(new)?;
-            RedbEngine::set_aside(new, old, &error.to_string())?;
+            dir.remove(new)?;
+            RedbEngine::set_aside(dir, new, old, &error.to_string())?;
         }
         Err(error) => return Err(error),
     }
@@ -41,16 +44,16 @@ pub(crate) fn migrate(old: &Path, new: &Path) -> Result<Option<Arc<dyn KvEngine>
 }
 
 /// Opens a sled database without migrating it.
-pub(crate) fn open(path: &Path) -> Result<Arc<dyn KvEngine>> {
-    Ok(Arc::new(StoreKvEngine(Arc::new(open_store(path)?))))
+pub(crate) fn open(dir: &Directory, path: &Path) -> Result<Arc<dyn KvEngine>> {
+    Ok(Arc::new(StoreKvEngine(Arc::new(open_store(dir, path)?))))
 }
 
 /// Copies every group's data out of sled, after deleting any leftovers from an earlier attempt.
-fn copy_groups(old: &Path, new: &Path) -> Result<()> {
-    files::remove(new)?;
-    files::remove(&RedbEngine::damaged_path(new))?;
-    let from = open_store(old)?;
-    let to = RedbEngine::open(new, RedbOptions::default())?;
+fn copy_groups(dir: &Directory, old: &Path, new: &Path) -> Result<()> {
+    dir.remove(new)?;
+    dir.remove(&RedbEngine::damaged_path(new))?;
+    let from = open_store(dir, old)?;
+    let to = RedbEngine::open_in(dir.clone(), new, RedbOptions::default())?;
     // A closed engine returns an error at once if there is no space for both copies, instead of waiting.
     to.close();
     tracing::info!(from = %old.display(), to = %new.display(), "migrating key-value data from sled to redb");
@@ -88,13 +91,16 @@ fn copy(from: &dyn KvStore, to: &dyn KvStore, applied: Index, progress: &mut Pro
     }
 }
 
-fn open_store(path: &Path) -> Result<SledStore> {
+fn open_store(dir: &Directory, path: &Path) -> Result<SledStore> {
     let data = path.join(SLED_DATA);
-    if !files::exists(&data)? {
+    if !dir.exists(&data)? {
         // sled would create an empty database.
         return Err(files::io("open", &data)(ErrorKind::NotFound.into()));
     }
-    SledStore::open(path, SledOptions::default())
+    // sled looks its files up by name.
+    dir.check_in_place()?;
+    let store = SledStore::open(path, SledOptions::default())?;
+    dir.check_in_place().map(|()| store)
 }
 
 fn is_no_space(error: &StorageError) -> bool {

@@ -2,14 +2,13 @@
 //!
 //! The database is opened lazily, because state machines that keep their state elsewhere do not need one.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::Path, sync::Arc};
 
 use coracle_core::{ClusterFormat, GroupId};
-use coracle_storage::{Durability, KvEngine, KvStore, Result, StorageError, files};
+use coracle_storage::{
+    Durability, KvEngine, KvStore, Result, StorageError,
+    files::{Directory, identity},
+};
 use coracle_storage_file::Layout;
 use coracle_storage_redb::{RedbEngine, RedbOptions};
 use parking_lot::Mutex;
@@ -33,7 +32,7 @@ const DELETED: &str = "state.migrated";
 
 /// The key-value data in a directory.
 pub(crate) struct DirectoryState {
-    path: PathBuf,
+    dir: Directory,
     /// Whether to leave old-format and corrupt data in place.
     is_kept: bool,
     format_hold: Option<ClusterFormat>,
@@ -43,23 +42,23 @@ pub(crate) struct DirectoryState {
 }
 
 impl DirectoryState {
-    /// Returns the data in the directory `path`, with `budget` bytes for the page cache and write buffers. The log's
+    /// Returns the data in a directory, with `budget` bytes for the page cache and write buffers. The log's
     /// lock keeps other processes out.
     ///
     /// Without sled, this rejects a directory that still needs migrating. Call it before opening the log, which writes
     /// to the directory.
     pub(crate) fn new(
-        path: &Path,
+        dir: Directory,
         budget: Option<u64>,
         format_hold: Option<ClusterFormat>,
     ) -> std::result::Result<DirectoryState, BuildError> {
-        if cfg!(not(feature = "sled")) && has_sled_data(path)? {
-            let what = format!("reading the sled data that version 0.1.0 wrote to {}", path.display());
+        if cfg!(not(feature = "sled")) && has_sled_data(&dir)? {
+            let what = format!("reading the sled data that version 0.1.0 wrote to {}", dir.path().display());
             return Err(BuildError::NotCompiled { what, feature: "sled" });
         }
         let options = budget.map(|bytes| RedbOptions::with_budget(bytes.try_into().unwrap_or(usize::MAX)));
         Ok(DirectoryState {
-            path: path.to_owned(),
+            dir,
             is_kept: false,
             format_hold,
             options: options.unwrap_or_default(),
@@ -69,30 +68,31 @@ impl DirectoryState {
 
     /// Returns a stopped node's data, which is neither migrated nor replaced.
     pub(crate) fn of_stopped_node(path: &Path) -> std::result::Result<DirectoryState, BuildError> {
-        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(path, None, None)? })
+        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(Directory::by_name(path), None, None)? })
     }
 
     /// Returns whether a directory has key-value data. A node whose state is in memory has none.
-    pub(crate) fn exists(path: &Path) -> Result<bool> {
+    pub(crate) fn exists(dir: &Directory) -> Result<bool> {
+        let path = dir.path();
         let new = path.join(NEW);
         for file in [&new, &path.join(NEXT), &RedbEngine::damaged_path(&new)] {
-            if files::exists(file)? {
+            if dir.exists(file)? {
                 return Ok(true);
             }
         }
-        is_sled(&path.join(OLD))
+        is_sled(dir, &path.join(OLD))
     }
 
     fn open(&self) -> Result<Arc<dyn KvEngine>> {
         // Version 0.1.0 cannot open a migrated directory.
-        if self.format_hold == Some(ClusterFormat::V0_1_0) && has_sled_data(&self.path)? {
-            match open_kept(&self.path) {
+        if self.format_hold == Some(ClusterFormat::V0_1_0) && has_sled_data(&self.dir)? {
+            match open_kept(&self.dir) {
                 // The migration sets damaged data aside, so that the node can start.
                 Err(StorageError::Damaged { .. }) => {}
                 opened => return opened,
             }
         }
-        if self.is_kept { open_kept(&self.path) } else { open(&self.path, &self.options) }
+        if self.is_kept { open_kept(&self.dir) } else { open(&self.dir, &self.options) }
     }
 }
 
@@ -109,7 +109,7 @@ impl KvEngine for DirectoryState {
         if matches!(kv, Err(StorageError::Damaged { .. })) && !self.is_kept {
             // The engine has renamed its database. The next open sets it aside, and creates an empty database.
             drop(opened);
-            opened = open(&self.path, &self.options)?;
+            opened = open(&self.dir, &self.options)?;
             kv = opened.kv(group);
         }
         *engine = Some(opened);
@@ -122,7 +122,7 @@ impl KvEngine for DirectoryState {
 
     fn delete_group(&self, group: GroupId) -> Result<()> {
         let mut engine = self.engine.lock();
-        if engine.is_none() && DirectoryState::exists(&self.path)? {
+        if engine.is_none() && DirectoryState::exists(&self.dir)? {
             *engine = Some(self.open()?);
         }
         let open = engine.clone();
@@ -164,74 +164,76 @@ impl KvEngine for DirectoryState {
     }
 }
 
-fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
+fn open(dir: &Directory, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
+    let path = dir.path();
     let old = path.join(OLD);
     let new = path.join(NEW);
-    if Layout::of(path)? == Some(Layout::Store) {
+    if Layout::read(dir)? == Some(Layout::Store) {
         #[cfg(feature = "sled")]
-        if is_sled(&old)?
-            && let Some(unmigrated) = sled_state::migrate(&old, &new)?
+        if is_sled(dir, &old)?
+            && let Some(unmigrated) = sled_state::migrate(dir, &old, &new)?
         {
             return Ok(unmigrated);
         }
-        Layout::switch(path)?;
+        Layout::switch(dir)?;
     }
-    if let Err(error) = delete_migrated(&old, &path.join(DELETED)) {
+    if let Err(error) = delete_migrated(dir, &old, &path.join(DELETED)) {
         tracing::warn!(%error, "cannot delete the migrated sled data, which is no longer needed");
     }
-    let engine = match RedbEngine::open(&new, options.clone()) {
+    let engine = match RedbEngine::open_in(dir.clone(), &new, options.clone()) {
         Err(error @ StorageError::Damaged { .. }) => {
             let renamed = RedbEngine::damaged_path(&new);
-            RedbEngine::set_aside(&new, if files::exists(&new)? { &new } else { &renamed }, &error.to_string())?;
-            RedbEngine::open(&new, options.clone())?
+            RedbEngine::set_aside(dir, &new, if dir.exists(&new)? { &new } else { &renamed }, &error.to_string())?;
+            RedbEngine::open_in(dir.clone(), &new, options.clone())?
         }
         opened => opened?,
     };
-    let path = path.to_owned();
+    let dir = dir.clone();
     engine.set_sole_group_check(move |group| {
-        matches!(files::identity::read(&path), Ok(Some(identity)) if identity.groups().all(|(id, _)| id == group))
+        matches!(identity::read_in(&dir), Ok(Some(identity)) if identity.groups().all(|(id, _)| id == group))
     });
     Ok(Arc::new(engine))
 }
 
 /// Deletes the old-format data after a migration. Data without the marker file was put there later, and is kept.
-fn delete_migrated(old: &Path, deleted: &Path) -> Result<()> {
-    remove(deleted)?;
-    if old.join(MIGRATED).is_file() {
-        files::rename(old, deleted)?;
+fn delete_migrated(dir: &Directory, old: &Path, deleted: &Path) -> Result<()> {
+    remove(dir, deleted)?;
+    if dir.is_file(&old.join(MIGRATED)) {
+        dir.rename(old, deleted)?;
     }
-    remove(deleted)
+    remove(dir, deleted)
 }
 
 /// Opens the data without migrating it.
-fn open_kept(path: &Path) -> Result<Arc<dyn KvEngine>> {
+fn open_kept(dir: &Directory) -> Result<Arc<dyn KvEngine>> {
+    let path = dir.path();
     // After an interrupted migration, only the old data is complete.
     #[cfg(feature = "sled")]
-    if has_sled_data(path)? {
-        return sled_state::open(&path.join(OLD));
+    if has_sled_data(dir)? {
+        return sled_state::open(dir, &path.join(OLD));
     }
     Ok(Arc::new(RedbEngine::open_verified(&path.join(NEW), RedbOptions::default())?))
 }
 
 /// Returns whether the key-value data in a directory has not been migrated from sled yet.
-fn has_sled_data(path: &Path) -> Result<bool> {
-    Ok(Layout::of(path)? == Some(Layout::Store) && is_sled(&path.join(OLD))?)
+fn has_sled_data(dir: &Directory) -> Result<bool> {
+    Ok(Layout::read(dir)? == Some(Layout::Store) && is_sled(dir, &dir.path().join(OLD))?)
 }
 
 /// Returns whether a folder holds a sled database, possibly with a file missing. A folder with the same name may belong
 /// to another application.
-fn is_sled(path: &Path) -> Result<bool> {
-    if !files::exists(path)? || path.is_file() {
+fn is_sled(dir: &Directory, path: &Path) -> Result<bool> {
+    if !dir.exists(path)? || dir.is_file(path) {
         return Ok(false);
     }
     let mut found = 0;
     for name in [SLED_DATA, "conf", "lock"] {
-        found += usize::from(files::exists(&path.join(name))?);
+        found += usize::from(dir.exists(&path.join(name))?);
     }
     Ok(found > 1)
 }
 
 /// Deletes a file or a folder if it exists.
-fn remove(path: &Path) -> Result<()> {
-    if path.is_dir() { fs::remove_dir_all(path).map_err(files::io("delete", path)) } else { files::remove(path) }
+fn remove(dir: &Directory, path: &Path) -> Result<()> {
+    if dir.is_dir(path) { dir.remove_all(path) } else { dir.remove(path) }
 }

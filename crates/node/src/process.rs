@@ -123,7 +123,7 @@ impl Process {
             let host = self.host.clone();
             self.spawn(async move {
                 let path = file_watch::wait_until_missing(files).await;
-                tracing::error!(path = %path.display(), "a file that this node needs no longer exists");
+                tracing::error!(path = %path.display(), "a file that this node needs no longer exists, or another directory or volume has taken its place");
                 host.report_lost_storage();
             });
         }

@@ -1,14 +1,8 @@
 //! The log's file access, behind a small trait so that tests can cut the power between any two calls.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io,
-    ops::Range,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fs::File, io, ops::Range, path::PathBuf, sync::Arc};
 
-use coracle_storage::files::{self, evict_pages, is_unreadable, private_file, retry_while_in_use};
+use coracle_storage::files::{self, Access, Directory, evict_pages, is_unreadable};
 
 use crate::preallocate::preallocate;
 
@@ -83,41 +77,43 @@ pub(crate) trait DiskFile: Send + Sync {
 /// A directory on the real file system.
 #[derive(Debug)]
 pub(crate) struct OsDisk {
+    store: Directory,
     path: PathBuf,
 }
 
 impl OsDisk {
-    /// Uses the directory `path`, which must exist.
-    pub(crate) fn new(path: PathBuf) -> OsDisk {
-        OsDisk { path }
+    /// Uses the directory `path`, which must exist, in the directory of a store.
+    pub(crate) fn new(store: Directory, path: PathBuf) -> OsDisk {
+        OsDisk { store, path }
     }
 }
 
 impl Disk for OsDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        let names = fs::read_dir(&self.path)?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
-        names.collect()
+        let paths = self.store.list(&self.path)?;
+        Ok(paths.iter().map(|path| path.file_name().unwrap_or_default().to_string_lossy().into_owned()).collect())
     }
 
     fn allocate(&self, name: &str, bytes: u64, zeros: ZeroFill) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.path.join(name);
-        create_zeroed(&path, bytes, zeros).inspect_err(|_| drop(fs::remove_file(&path))).map(|file| Arc::new(file) as _)
+        let file = self.store.open_file(&path, Access::Truncate).and_then(|file| fill(file, bytes, zeros));
+        file.inspect_err(|_| drop(self.store.remove_file(&path))).map(|file| Arc::new(file) as _)
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(OpenOptions::new().read(true).write(true).open(self.path.join(name))?))
+        Ok(Arc::new(self.store.open_file(&self.path.join(name), Access::Write)?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        retry_while_in_use(|| fs::rename(self.path.join(from), self.path.join(to)))
+        self.store.rename_lazily(&self.path.join(from), &self.path.join(to))
     }
 
     fn sync_names(&self) -> io::Result<()> {
-        files::open_for_sync(&self.path)?.sync_all()
+        self.store.open_file(&self.path, Access::Sync)?.sync_all()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        match retry_while_in_use(|| fs::remove_file(self.path.join(name))) {
+        match self.store.remove_file(&self.path.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             // Sync even if the file is already gone: its deletion may not be durable yet.
             _ => self.sync_names(),
@@ -129,10 +125,9 @@ impl Disk for OsDisk {
     }
 }
 
-/// Creates a file of `bytes` zeros. It reserves the space first, so that a full disk is noticed at once. On a file
-/// system that cannot reserve space, the zeros are always written.
-fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
-    let file = private_file().truncate(true).open(path)?;
+/// Fills an empty file with `bytes` zeros. It reserves the space first, so that a full disk is noticed at once. On a
+/// file system that cannot reserve space, the zeros are always written.
+fn fill(file: File, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
     if !preallocate(&file, bytes)? || zeros != ZeroFill::Reserved {
         write_zeros(&file, bytes, zeros)?;
     }
@@ -225,7 +220,7 @@ mod tests {
     #[test]
     fn new_file_has_its_space_allocated_and_reads_as_zeros() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = OsDisk::new(dir.path().to_owned());
+        let disk = OsDisk::new(Directory::open(dir.path()).unwrap(), dir.path().to_owned());
         for zeros in [ZeroFill::Written, ZeroFill::Paced, ZeroFill::Reserved] {
             let mut bytes = vec![1; ZERO_SYNC_BYTES as usize + 3 * ZERO_WRITE_BYTES / 2];
             let file = disk.allocate("file", bytes.len() as u64, zeros).unwrap();

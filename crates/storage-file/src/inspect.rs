@@ -189,7 +189,7 @@ struct ReadOnlyFile(Option<File>);
 
 impl Disk for ReadOnlyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        OsDisk::new(self.0.clone()).list()
+        OsDisk::new(files::Directory::by_name(&self.0), self.0.clone()).list()
     }
 
     fn allocate(&self, _: &str, _: u64, _: ZeroFill) -> io::Result<Arc<dyn DiskFile>> {

@@ -5,7 +5,10 @@ use std::{path::Path, sync::Arc};
 use coracle_core::GroupId;
 use coracle_storage::{
     Durability, Identity, KvEngine, KvStore, Result, Store,
-    files::identity::{self, IdentityFile, check_engine},
+    files::{
+        Directory,
+        identity::{self, IdentityFile, check_engine},
+    },
 };
 
 /// The engine name, which is the same for all directory versions.
@@ -33,21 +36,29 @@ impl Layout {
     /// # Errors
     /// Fails if the identity is damaged or was created by another engine.
     pub fn of(path: &Path) -> Result<Option<Layout>> {
-        let Some(found) = identity::read(path)? else { return Ok(None) };
+        Layout::read(&Directory::by_name(path))
+    }
+
+    /// Like [`Layout::of`], for an open directory.
+    ///
+    /// # Errors
+    /// Fails like [`Layout::of`].
+    pub fn read(directory: &Directory) -> Result<Option<Layout>> {
+        let Some(found) = identity::read_in(directory)? else { return Ok(None) };
         match Version::of(&found) {
             Some(version) => Ok(Some(version.layout)),
-            None => check_engine(path, &found, ENGINE).map(|()| None),
+            None => check_engine(directory.path(), &found, ENGINE).map(|()| None),
         }
     }
 
-    /// Durably marks the directory at `path` as version 2. The data must already be in place.
+    /// Durably marks a directory as version 2. The data must already be in place.
     ///
     /// # Errors
     /// Fails if the identity cannot be read or written.
-    pub fn switch(path: &Path) -> Result<()> {
-        let Some(found) = identity::read(path)? else { return Ok(()) };
+    pub fn switch(directory: &Directory) -> Result<()> {
+        let Some(found) = identity::read_in(directory)? else { return Ok(()) };
         let version = Version { layout: Layout::Database, ..Version::of(&found).unwrap_or(Version::NEW) };
-        identity::write(path, &version.record_in(found))
+        identity::write_in(directory, &version.record_in(found))
     }
 }
 
@@ -168,7 +179,7 @@ mod tests {
         let old = tempfile::tempdir().unwrap();
         identity::write(old.path(), &identity("file")).unwrap();
         for path in [new.path(), old.path()] {
-            let file = IdentityFile::new(path.to_owned());
+            let file = IdentityFile::new(Directory::open(path).unwrap());
             write(&file, &identity("file")).unwrap();
             assert_eq!(read(&file).unwrap(), Some(identity("file")));
         }
@@ -176,7 +187,7 @@ mod tests {
             (Layout::of(new.path()).unwrap(), Layout::of(old.path()).unwrap()),
             (Some(Layout::Database), Some(Layout::Store))
         );
-        Layout::switch(old.path()).unwrap();
+        Layout::switch(&Directory::by_name(old.path())).unwrap();
         assert_eq!(Layout::of(old.path()).unwrap(), Some(Layout::Database));
         // The check of version 1 must refuse the directory.
         let found = identity::read(old.path()).unwrap().unwrap();
@@ -194,12 +205,12 @@ mod tests {
     fn log_version_is_kept_through_later_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path();
-        let file = IdentityFile::new(dir.path().to_owned());
+        let file = IdentityFile::new(Directory::open(dir.path()).unwrap());
         let stored = || (identity::read(path).unwrap().unwrap().engine, Layout::of(path).unwrap().unwrap());
         identity::write(path, &identity("file")).unwrap();
         assert!(allow_deletions(&file).unwrap());
         assert_eq!(stored(), ("file-log-2".into(), Layout::Store));
-        Layout::switch(path).unwrap();
+        Layout::switch(&Directory::by_name(path)).unwrap();
         write(&file, &identity("file")).unwrap();
         assert_eq!(stored(), ("file-2-log-2".into(), Layout::Database));
         assert_eq!(read(&file).unwrap(), Some(identity("file")));

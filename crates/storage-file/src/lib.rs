@@ -66,7 +66,7 @@ mod volatile_kv;
 use std::{
     fmt,
     fs::File,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -77,7 +77,7 @@ use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
     Capabilities, Durability, Identity, KvEngine, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
     files::{
-        self, SnapshotDirs,
+        self, Directory, SnapshotDirs,
         identity::{self, IdentityFile},
     },
     internal::RequiredFiles,
@@ -114,6 +114,17 @@ pub struct FileOptions {
     pub segment_bytes: u64,
 }
 
+impl FileOptions {
+    fn check(&self) -> Result<()> {
+        let bytes = self.segment_bytes;
+        if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) {
+            let bounds = format!("{SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
+            return Err(StorageError::Invalid(format!("invalid segment size: {bytes} bytes, expected {bounds}")));
+        }
+        Ok(())
+    }
+}
+
 impl Default for FileOptions {
     fn default() -> FileOptions {
         FileOptions { segment_bytes: 16 * 1024 * 1024 }
@@ -130,7 +141,7 @@ pub struct FileStore {
 struct Shared {
     /// Dropped first, so that it never reads a directory that is no longer locked.
     _scrubber: Scrubber,
-    path: PathBuf,
+    directory: Directory,
     log: Arc<LockedLog>,
     identity: IdentityFile,
     /// Whether the identity is known to record that the log may contain deletions.
@@ -168,34 +179,50 @@ impl FileStore {
     /// # Errors
     /// Same as [`FileStore::open`].
     pub fn open_with(path: &Path, options: FileOptions, kv: Arc<dyn KvEngine>) -> Result<FileStore> {
-        let bytes = options.segment_bytes;
-        if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) {
-            let bounds = format!("{SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
-            return Err(StorageError::Invalid(format!("invalid segment size: {bytes} bytes, expected {bounds}")));
-        }
+        options.check()?;
+        FileStore::open_in(FileStore::create_directory(path)?, options, kv)
+    }
+
+    /// Opens the directory for [`FileStore::open_in`], creating it if necessary.
+    ///
+    /// # Errors
+    /// Fails if another engine created the directory, or if it cannot be created.
+    pub fn create_directory(path: &Path) -> Result<Directory> {
         // Check the engine before anything is written: the directory may belong to another one.
-        let found = Layout::of(path)?;
-        let dir = path.join("log");
+        Layout::of(path)?;
         files::ensure_store_dir(path)?;
-        let lock = Arc::new(files::lock(path)?);
-        files::ensure_dir(&dir)?;
+        Directory::open(path)
+    }
+
+    /// Like [`FileStore::open_with`], in an open directory. An engine that keeps its files there should share it.
+    ///
+    /// # Errors
+    /// Same as [`FileStore::open`].
+    pub fn open_in(directory: Directory, options: FileOptions, kv: Arc<dyn KvEngine>) -> Result<FileStore> {
+        options.check()?;
+        let path = directory.path();
+        let found = Layout::read(&directory)?;
+        let dir = path.join("log");
+        let lock = Arc::new(directory.lock()?);
+        directory.ensure_dir(&dir)?;
+        directory.hold(&dir)?;
         let durability = files::durability(path)?.min(files::durability(&dir)?);
         if !files::can_reserve(&dir)? {
             tracing::info!(dir = %dir.display(), "cannot reserve space on a copy-on-write file system; writes will stall if the disk fills up");
         }
         // The log is created before the identity is written, so a directory with an identity must have a log.
-        let segment_bytes = bytes.next_multiple_of(format::SECTOR as u64);
+        let segment_bytes = options.segment_bytes.next_multiple_of(format::SECTOR as u64);
         let options = LogOptions { segment_bytes, has_thread: true, salt: None };
-        let log = FileLog::open(Arc::new(OsDisk::new(dir)), options, found.is_some())?;
+        let log = FileLog::open(Arc::new(OsDisk::new(directory.clone(), dir)), options, found.is_some())?;
         let shared = Shared {
             _scrubber: Scrubber::start(path.to_owned(), scrub::PASS_PAUSE_MIN, scrub::log_damage)?,
-            path: path.to_owned(),
-            identity: IdentityFile::new(path.to_owned()),
+            identity: IdentityFile::new(directory.clone()),
             allows_deletions: AtomicBool::new(false),
-            snapshots: SnapshotDirs::new(path, lock.clone()),
+            snapshots: SnapshotDirs::new(&directory, lock.clone()),
             log: Arc::new(LockedLog { log, kv: kv.clone(), _lock: lock }),
             kv,
             durability,
+            directory,
         };
         Ok(FileStore { shared: Arc::new(shared) })
     }
@@ -203,7 +230,7 @@ impl FileStore {
 
 impl fmt::Debug for FileStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FileStore").field("path", &self.shared.path).finish_non_exhaustive()
+        f.debug_struct("FileStore").field("path", &self.shared.directory.path()).finish_non_exhaustive()
     }
 }
 
@@ -217,11 +244,12 @@ impl Store for FileStore {
     }
 
     fn directory(&self) -> Option<&Path> {
-        Some(&self.shared.path)
+        Some(self.shared.directory.path())
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with(Arc::new(RequiredFiles::new(&self.shared.path, Path::new("log").join(mark::NAME))))
+        Capabilities::default()
+            .with(Arc::new(RequiredFiles::new(&self.shared.directory, Path::new("log").join(mark::NAME))))
     }
 
     fn unflushed_bytes(&self) -> u64 {
@@ -246,7 +274,7 @@ impl Store for FileStore {
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
         self.shared.log.log.check()?;
-        identity::check_engine(&self.shared.path, identity, ENGINE)?;
+        identity::check_engine(self.shared.directory.path(), identity, ENGINE)?;
         layout::write(&self.shared.identity, identity)
     }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
     Capabilities, FlushJob, IncomingData, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow,
-    VisitStart,
+    VisitStart, files::Directory,
 };
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -30,6 +30,7 @@ use crate::{
 
 /// The successive engines at one path.
 pub(crate) struct Engines {
+    dir: Directory,
     path: PathBuf,
     options: RedbOptions,
     current: Mutex<Arc<Engine>>,
@@ -58,16 +59,17 @@ impl Attached {
 }
 
 impl Engines {
-    pub(crate) fn open(path: &Path, options: RedbOptions, mode: Mode) -> Result<Engines> {
+    pub(crate) fn open(dir: Directory, path: &Path, options: RedbOptions, mode: Mode) -> Result<Engines> {
         Ok(Engines {
             path: path.to_owned(),
-            current: Mutex::new(Arc::new(Engine::open(path, options.clone(), mode)?)),
+            current: Mutex::new(Arc::new(Engine::open(&dir, path, options.clone(), mode)?)),
             options,
             groups: Mutex::default(),
             exporting: Mutex::default(),
             is_closed: AtomicBool::new(false),
-            has_superseded: AtomicBool::new(mode != Mode::Inspect && aside::has_superseded(path)),
+            has_superseded: AtomicBool::new(mode != Mode::Inspect && aside::has_superseded(&dir, path)),
             is_sole_group: OnceLock::new(),
+            dir,
         })
     }
 
@@ -86,7 +88,7 @@ impl Engines {
         self.current().shared.delete_group(group)?;
         self.groups.lock().remove(&group);
         let _one = self.exporting.lock();
-        aside::delete_diverged(&self.path, group)
+        aside::delete_diverged(&self.dir, &self.path, group)
     }
 
     /// Returns the engine that replaces `old`. Sets the database aside, unless another group already has.
@@ -95,11 +97,11 @@ impl Engines {
         if !Arc::ptr_eq(&current, old) && current.shared.check().is_ok() {
             return Ok(current);
         }
-        current.shared.set_aside(reason)?;
+        current.shared.set_aside(&self.dir, reason)?;
         probes::DATABASE_SET_ASIDE.reach();
-        self.has_superseded.store(aside::has_superseded(&self.path), Ordering::Relaxed);
+        self.has_superseded.store(aside::has_superseded(&self.dir, &self.path), Ordering::Relaxed);
         let mode = if current.shared.database.has_checksums() { Mode::Checksums } else { Mode::Plain };
-        let new = Arc::new(Engine::open(&self.path, self.options.clone(), mode)?);
+        let new = Arc::new(Engine::open(&self.dir, &self.path, self.options.clone(), mode)?);
         new.shared.inherit_reserve(&current.shared);
         *self.current.lock() = new.clone();
         if self.is_closed.load(Ordering::SeqCst) {
@@ -121,7 +123,7 @@ impl Engines {
             && shared.check().is_ok()
         {
             self.has_superseded.store(false, Ordering::Relaxed);
-            if let Err(error) = aside::delete_superseded(&self.path) {
+            if let Err(error) = aside::delete_superseded(&self.dir, &self.path) {
                 tracing::warn!(%error, "failed to delete old damaged key-value data");
             }
         }
@@ -160,7 +162,7 @@ impl Handle {
     fn set_group_aside(&self, reason: &str) -> Result<()> {
         let _one = self.engines.exporting.lock();
         let kv = self.read().kv.clone();
-        aside::keep_diverged_group(&self.engines.path, self.group, &kv, reason)?;
+        aside::keep_diverged_group(&self.engines.dir, &self.engines.path, self.group, &kv, reason)?;
         kv.replace_begin()?;
         kv.replace_end(Index::ZERO)?;
         self.attached.write().generation += 1;
@@ -358,6 +360,6 @@ impl IncomingData for Handle {
 
     fn delete_damaged(&self) -> Result<()> {
         let _unchanged = self.engines.groups.lock();
-        if self.is_sole_group() { aside::delete_damaged(&self.engines.path) } else { Ok(()) }
+        if self.is_sole_group() { aside::delete_damaged(&self.engines.dir, &self.engines.path) } else { Ok(()) }
     }
 }

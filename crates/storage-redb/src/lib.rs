@@ -57,7 +57,7 @@ use std::{
 };
 
 use coracle_core::GroupId;
-use coracle_storage::{Durability, KvEngine, KvStore, Result};
+use coracle_storage::{Durability, KvEngine, KvStore, Result, files::Directory};
 
 use crate::{
     database::Mode,
@@ -114,7 +114,15 @@ impl RedbEngine {
     /// - [`StorageError::Locked`](coracle_storage::StorageError::Locked): another engine still has the database open.
     /// - [`StorageError::Io`](coracle_storage::StorageError::Io): any other failure.
     pub fn open(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
-        Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Plain)?) })
+        RedbEngine::open_in(directory_of(path)?, path, options)
+    }
+
+    /// Like [`RedbEngine::open`], for a `path` in a directory that is already open.
+    ///
+    /// # Errors
+    /// Same as [`RedbEngine::open`].
+    pub fn open_in(directory: Directory, path: &Path, options: RedbOptions) -> Result<RedbEngine> {
+        Ok(RedbEngine { engines: Arc::new(Engines::open(directory, path, options, Mode::Plain)?) })
     }
 
     /// Opens a stopped node's database and verifies every page and value in use. No background scrubbing, shrinking or
@@ -123,7 +131,7 @@ impl RedbEngine {
     /// # Errors
     /// Same as [`RedbEngine::open`].
     pub fn open_verified(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
-        Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Inspect)?) })
+        Ok(RedbEngine { engines: Arc::new(Engines::open(directory_of(path)?, path, options, Mode::Inspect)?) })
     }
 
     /// Returns the path that the database at `path` is renamed to if damage is found while it is open. Move that file
@@ -139,14 +147,18 @@ impl RedbEngine {
         self.engines.is_sole_group.get_or_init(|| Box::new(is_sole));
     }
 
-    /// Sets aside `damaged`, a file or directory holding damaged data from the closed database at `path`, and logs
-    /// `reason`.
+    /// Sets aside `damaged`, a file or directory holding damaged data from the closed database at `path` in
+    /// `directory`, and logs `reason`.
     ///
     /// # Errors
     /// Fails if the data cannot be renamed, or if too much has already been set aside.
-    pub fn set_aside(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
-        engine::aside::keep_damaged(path, damaged, reason)
+    pub fn set_aside(directory: &Directory, path: &Path, damaged: &Path, reason: &str) -> Result<()> {
+        engine::aside::keep_damaged(directory, path, damaged, reason)
     }
+}
+
+fn directory_of(database: &Path) -> Result<Directory> {
+    Directory::open(database.parent().unwrap_or(database))
 }
 
 impl fmt::Debug for RedbEngine {

@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{
+    Result, StorageError,
+    files::{self, Directory},
+};
 use parking_lot::Mutex;
 
 use crate::SledOptions;
@@ -33,6 +36,7 @@ pub(crate) type SyncFile = Box<dyn Fn() -> io::Result<()> + Send + Sync>;
 
 /// The database that logs and key-value data share. Once one operation fails, all later operations fail.
 pub(crate) struct Engine {
+    directory: Directory,
     place: String,
     db: sled::Db,
     sync_file: SyncFile,
@@ -48,25 +52,34 @@ pub(crate) struct Engine {
 impl Engine {
     /// Opens the database in the directory `path`, which must exist.
     pub(crate) fn open(path: &Path, options: &SledOptions) -> Result<Engine> {
-        let lock = files::lock(path)?;
-        remove_unfinished_snapshots(path)?;
-        let file = open_database_file(path)?;
-        Engine::open_with(path, options, lock, Box::new(move || file.sync_data()))
+        let directory = Directory::open(path)?;
+        let lock = directory.lock()?;
+        remove_unfinished_snapshots(&directory)?;
+        let file = open_database_file(&directory)?;
+        Engine::open_with(directory, options, lock, Box::new(move || file.sync_data()))
     }
 
-    fn open_with(path: &Path, options: &SledOptions, lock: File, sync_file: SyncFile) -> Result<Engine> {
+    fn open_with(directory: Directory, options: &SledOptions, lock: File, sync_file: SyncFile) -> Result<Engine> {
+        let path = &directory.path().to_owned();
         let place = path.display().to_string();
+        // sled takes only a path. It needs the path only while it opens, because no page is large enough for a blob file.
+        directory.check_in_place()?;
         let db = open_database(path, options)?;
+        directory.check_in_place()?;
         make_sled_files_private(path);
         // sled never syncs this file. It accepts an empty one, but not the zeros that a power loss can leave.
         let conf = path.join("conf");
         files::open_for_sync(&conf).and_then(|file| file.sync_all()).map_err(files::io("sync", &conf))?;
         let syncing = Mutex::new(());
         let stopped = OnceLock::new();
-        let engine = Engine { place, db, sync_file, syncing, stopped, lock: Arc::new(lock) };
+        let engine = Engine { directory, place, db, sync_file, syncing, stopped, lock: Arc::new(lock) };
         engine.sync()?;
-        files::sync_dir(path)?;
+        engine.directory.sync_dir(path)?;
         Ok(engine)
+    }
+
+    pub(crate) fn directory(&self) -> &Directory {
+        &self.directory
     }
 
     /// Returns the directory path, for error messages.
@@ -138,12 +151,11 @@ impl Engine {
 
 /// Deletes sled snapshots that were not finished when the process was killed or the disk was full. The database file
 /// contains their data, but sled treats the newest one as a damaged snapshot and does not open.
-fn remove_unfinished_snapshots(path: &Path) -> Result<()> {
-    let listed = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    for file in listed.map_err(files::io("list", path))? {
-        if is_unfinished_snapshot(&file.file_name().to_string_lossy()) {
-            tracing::info!(path = %file.path().display(), "deleting an incomplete sled snapshot");
-            files::remove(&file.path())?;
+fn remove_unfinished_snapshots(directory: &Directory) -> Result<()> {
+    for file in directory.list(directory.path()).map_err(files::io("list", directory.path()))? {
+        if is_unfinished_snapshot(&file.file_name().unwrap_or_default().to_string_lossy()) {
+            tracing::info!(path = %file.display(), "deleting an incomplete sled snapshot");
+            directory.remove(&file)?;
         }
     }
     Ok(())
@@ -157,9 +169,9 @@ fn is_unfinished_snapshot(name: &str) -> bool {
 
 /// Opens a second descriptor for the database file before anything is written. It also reports writeback errors that
 /// sled's own flusher only logs.
-fn open_database_file(path: &Path) -> Result<File> {
-    let name = path.join(DATABASE);
-    files::private_file().open(&name).map_err(files::io("open", &name))
+fn open_database_file(directory: &Directory) -> Result<File> {
+    let name = directory.path().join(DATABASE);
+    directory.open_file(&name, files::Access::Create).map_err(files::io("open", &name))
 }
 
 /// Restricts the permissions on the files that sled created. sled has no option for permissions, so the large values
@@ -249,7 +261,8 @@ pub(crate) mod tests {
             syncs.fetch_add(1, Ordering::Relaxed);
             if fails.load(Ordering::Relaxed) { Err(io::Error::from_raw_os_error(5)) } else { Ok(()) }
         });
-        Engine::open_with(path, &SledOptions::default(), files::lock(path).unwrap(), sync).unwrap()
+        Engine::open_with(Directory::open(path).unwrap(), &SledOptions::default(), files::lock(path).unwrap(), sync)
+            .unwrap()
     }
 
     impl FaultyEngine {
@@ -268,7 +281,12 @@ pub(crate) mod tests {
     fn c03_h55_opening_syncs_what_a_killed_process_left_in_the_cache() {
         let dir = tempfile::tempdir().unwrap();
         let open = |sync: SyncFile| {
-            Engine::open_with(dir.path(), &SledOptions::default(), files::lock(dir.path()).unwrap(), sync)
+            Engine::open_with(
+                Directory::open(dir.path()).unwrap(),
+                &SledOptions::default(),
+                files::lock(dir.path()).unwrap(),
+                sync,
+            )
         };
         let syncs = Arc::new(AtomicUsize::new(0));
         let counted = syncs.clone();
@@ -321,7 +339,7 @@ pub(crate) mod tests {
             assert!(!unfinished.exists());
         }
         kept.iter().for_each(|path| fs::write(path, "another file").unwrap());
-        remove_unfinished_snapshots(dir.path()).unwrap();
+        remove_unfinished_snapshots(&Directory::open(dir.path()).unwrap()).unwrap();
         assert!(kept.iter().all(|path| path.exists()), "only unfinished sled snapshots may be deleted");
     }
 

@@ -142,8 +142,8 @@ impl SledStore {
         let engine = Arc::new(engine);
         let log = Arc::new(SledLog::new(engine.clone(), path.join("marks"), options.mark_interval)?);
         let (path, durability) = (path.to_owned(), files::durability(path)?);
-        let identity = Arc::new(SledIdentity::new(engine.clone(), path.clone()));
-        let snapshots = SnapshotDirs::new(&path, engine.lock().clone());
+        let identity = Arc::new(SledIdentity::new(engine.clone()));
+        let snapshots = SnapshotDirs::new(engine.directory(), engine.lock().clone());
         let shared = Shared { path, log, kv: Mutex::default(), identity, snapshots, durability, engine };
         Ok(SledStore { shared: Arc::new(shared) })
     }
@@ -169,7 +169,7 @@ impl Store for SledStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with(Arc::new(RequiredFiles::new(&self.shared.path, "db")))
+        Capabilities::default().with(Arc::new(RequiredFiles::new(self.shared.engine.directory(), "db")))
     }
 
     fn identity(&self) -> Result<Option<Identity>> {

@@ -63,7 +63,7 @@ struct Metadata {
 
 impl SledLog {
     pub(crate) fn new(engine: Arc<Engine>, marks: PathBuf, mark_interval: Duration) -> Result<SledLog> {
-        let marks = Mutex::new(Marks::open(marks, mark_interval)?);
+        let marks = Mutex::new(Marks::open(engine.directory().clone(), marks, mark_interval)?);
         Ok(SledLog { engine, groups: Mutex::default(), marks, writing: Mutex::new(()) })
     }
 

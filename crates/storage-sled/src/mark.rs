@@ -45,6 +45,7 @@ impl Mark {
 
 #[derive(Debug)]
 pub(crate) struct Marks {
+    directory: files::Directory,
     path: PathBuf,
     marks: BTreeMap<GroupId, Mark>,
     interval: Duration,
@@ -54,8 +55,8 @@ pub(crate) struct Marks {
 
 impl Marks {
     /// Reads the marks. A damaged file is ignored: it is never synced, so a power cut can damage it.
-    pub(crate) fn open(path: PathBuf, interval: Duration) -> Result<Marks> {
-        let content = match files::read(&path) {
+    pub(crate) fn open(directory: files::Directory, path: PathBuf, interval: Duration) -> Result<Marks> {
+        let content = match directory.read(&path) {
             Err(StorageError::Damaged { what, .. }) => Some(Err(what)),
             content => content?.map(Ok),
         };
@@ -67,7 +68,7 @@ impl Marks {
             }
             None => BTreeMap::new(),
         };
-        Ok(Marks { path, marks, interval, written_at: Instant::now(), is_dirty: false })
+        Ok(Marks { directory, path, marks, interval, written_at: Instant::now(), is_dirty: false })
     }
 
     pub(crate) fn mark(&self, group: GroupId) -> Option<&Mark> {
@@ -88,13 +89,13 @@ impl Marks {
         self.marks.remove(&group);
         let mut content = Vec::new();
         codec::seal(NAME, &self.marks, &mut content)?;
-        files::replace(&self.path, &content)
+        self.directory.replace(&self.path, &content)
     }
 
     fn write(&mut self) {
         let mut content = Vec::new();
-        let written =
-            codec::seal(NAME, &self.marks, &mut content).and_then(|()| files::replace_lazily(&self.path, &content));
+        let written = codec::seal(NAME, &self.marks, &mut content)
+            .and_then(|()| self.directory.replace_lazily(&self.path, &content));
         // Missing marks do no harm; they only make lost writes harder to notice.
         if let Err(error) = written {
             tracing::warn!(%error, "failed to write the durability marks");
@@ -121,16 +122,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("marks");
         let mark = Mark { generation: 3, last_index: Index(9), last_term: Term(2) };
-        let mut marks = Marks::open(path.clone(), Duration::from_secs(3600)).unwrap();
+        let mut marks =
+            Marks::open(files::Directory::open(dir.path()).unwrap(), path.clone(), Duration::from_secs(3600)).unwrap();
         marks.update([(GroupId(1), mark)]);
         assert!(!path.exists(), "the interval has not passed");
         drop(marks);
         let fields =
             ["0268f7e7fb", "0100000000000000", "0100000000000000", "030000000000000009000000000000000200000000000000"];
         assert_eq!(hex::encode(std::fs::read(&path).unwrap()), fields.concat());
-        assert_eq!(Marks::open(path.clone(), Duration::ZERO).unwrap().mark(GroupId(1)), Some(&mark));
+        assert_eq!(
+            Marks::open(files::Directory::open(dir.path()).unwrap(), path.clone(), Duration::ZERO)
+                .unwrap()
+                .mark(GroupId(1)),
+            Some(&mark)
+        );
         std::fs::write(&path, b"").unwrap();
-        assert_eq!(Marks::open(path, Duration::ZERO).unwrap().mark(GroupId(1)), None);
+        assert_eq!(
+            Marks::open(files::Directory::open(dir.path()).unwrap(), path, Duration::ZERO).unwrap().mark(GroupId(1)),
+            None
+        );
     }
 
     #[test]

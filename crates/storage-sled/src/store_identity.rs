@@ -1,11 +1,8 @@
 //! The store's identity, which locks out earlier releases once the store has an oversized row.
 
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
 use coracle_core::ClusterFormat;
@@ -26,8 +23,8 @@ pub(crate) struct SledIdentity {
 }
 
 impl SledIdentity {
-    pub(crate) fn new(engine: Arc<Engine>, path: PathBuf) -> SledIdentity {
-        SledIdentity { file: IdentityFile::new(path), is_marked: AtomicBool::new(false), engine }
+    pub(crate) fn new(engine: Arc<Engine>) -> SledIdentity {
+        SledIdentity { file: IdentityFile::new(engine.directory().clone()), is_marked: AtomicBool::new(false), engine }
     }
 
     /// Replaces the identity, but keeps the mark, which the caller's copy may predate.

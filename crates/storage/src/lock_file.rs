@@ -37,7 +37,11 @@ impl Holder {
     /// Reads the process that locked a directory last. Returns `None` if the file has no such line: older versions left
     /// it empty.
     pub(crate) fn read(dir: &Path) -> Option<Holder> {
-        let text = fs::read_to_string(path(dir)).ok()?;
+        Holder::decode(&fs::read_to_string(path(dir)).ok()?)
+    }
+
+    /// Parses the text of a lock file.
+    pub(crate) fn decode(text: &str) -> Option<Holder> {
         let mut fields = text.trim_end().splitn(3, ' ');
         let pid = fields.next()?.parse().ok()?;
         let start = fields.next()?.parse().ok()?;

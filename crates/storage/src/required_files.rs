@@ -2,21 +2,30 @@
 
 use std::path::PathBuf;
 
-/// A [capability](crate::Capabilities) of stores in a directory. The node checks that these files keep existing.
+/// A [capability](crate::Capabilities) of stores in a directory. The node checks that their paths keep leading to the
+/// store's files.
 #[derive(Debug)]
-pub struct RequiredFiles([PathBuf; 2]);
+pub struct RequiredFiles {
+    paths: [PathBuf; 2],
+    #[cfg(feature = "files")]
+    directory: crate::files::Directory,
+}
 
 impl RequiredFiles {
-    /// Requires the identity, and `log`, a permanent file of the log.
+    /// Requires the held directories, the identity, and `log`, a permanent file of the log.
     #[cfg(feature = "files")]
-    pub fn new(dir: &std::path::Path, log: impl AsRef<std::path::Path>) -> RequiredFiles {
+    pub fn new(directory: &crate::files::Directory, log: impl AsRef<std::path::Path>) -> RequiredFiles {
         // The application may change its working directory.
-        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-        RequiredFiles([crate::files::identity::path(&dir), dir.join(log)])
+        let dir = std::path::absolute(directory.path()).unwrap_or_else(|_| directory.path().to_owned());
+        RequiredFiles { paths: [crate::files::identity::path(&dir), dir.join(log)], directory: directory.clone() }
     }
 
-    /// Returns the first file that certainly does not exist. May block.
+    /// Returns the first path that certainly leads to another directory, or to nothing. May block.
     pub fn first_missing(&self) -> Option<PathBuf> {
-        self.0.iter().find(|path| matches!(path.try_exists(), Ok(false))).cloned()
+        #[cfg(feature = "files")]
+        if let Some(replaced) = self.directory.first_replaced() {
+            return Some(replaced);
+        }
+        self.paths.iter().find(|path| matches!(path.try_exists(), Ok(false))).cloned()
     }
 }

@@ -1,4 +1,4 @@
-//! Notices that a running node's files were deleted (C36). Open files keep working, so no write fails.
+//! Notices that a running node's files were deleted or covered (C36). Open files keep working, so no write fails.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 

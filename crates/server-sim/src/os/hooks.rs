@@ -253,15 +253,11 @@ hooks! {
 // Files.
 hooks! {
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-        // These describe the real machine.
-        if [&b"/proc/"[..], b"/sys/"].iter().any(|folder| CStr::from_ptr(path).to_bytes().starts_with(folder)) {
-            return Err(Errno::NOENT.into());
-        }
-        let fd = checked(open64(path, flags, mode))?;
-        if flags & libc::O_TRUNC != 0 {
-            on_disk(fd, |disk, fd| disk.before_resize(fd, 0))?;
-        }
-        Ok(fd)
+        open_file(path, flags, || open64(path, flags, mode))
+    }
+
+    fn openat64(directory: c_int, path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
+        open_file(path, flags, || openat64(directory, path, flags, mode))
     }
 
     fn write(fd: c_int, bytes: *const c_void, len: usize) -> ssize_t {
@@ -398,6 +394,21 @@ unsafe fn write_address(address: SocketAddrV4, out: *mut sockaddr, len: *mut soc
         }
     }
     0
+}
+
+unsafe fn open_file(path: *const c_char, flags: c_int, open: impl FnOnce() -> c_int) -> io::Result<c_int> {
+    // SAFETY: the path is a C string, and the new descriptor is open.
+    unsafe {
+        // These describe the real machine.
+        if [&b"/proc/"[..], b"/sys/"].iter().any(|folder| CStr::from_ptr(path).to_bytes().starts_with(folder)) {
+            return Err(Errno::NOENT.into());
+        }
+        let fd = checked(open())?;
+        if flags & libc::O_TRUNC != 0 {
+            on_disk(fd, |disk, fd| disk.before_resize(fd, 0))?;
+        }
+        Ok(fd)
+    }
 }
 
 /// Runs `work` if the descriptor is a node's file or directory.

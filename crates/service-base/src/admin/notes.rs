@@ -5,13 +5,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, BufReader, Read, Write},
+    fs::File,
+    io::{self, BufReader, Read},
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use coracle::storage::files::private_file;
+use coracle::storage::files::Directory;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
@@ -58,9 +58,10 @@ impl Notes {
     }
 
     fn save(&self, directory: &Path) -> io::Result<()> {
-        let partial = directory.join(format!("{FILE}.new"));
-        private_file().truncate(true).open(&partial)?.write_all(&serde_json::to_vec(self)?)?;
-        fs::rename(partial, directory.join(FILE))
+        let content = serde_json::to_vec(self)?;
+        let written =
+            Directory::reopen(directory).and_then(|open| open.replace_lazily(&directory.join(FILE), &content));
+        written.map_err(io::Error::other)
     }
 }
 
@@ -106,7 +107,7 @@ mod tests {
         let saved = notes(&[(u64::MAX, "oak")], 7);
         saved.save(folder.path()).unwrap();
         assert_eq!(Notes::load(folder.path()), saved);
-        fs::write(folder.path().join(FILE), "{\"names\":").unwrap();
+        std::fs::write(folder.path().join(FILE), "{\"names\":").unwrap();
         assert_eq!(Notes::load(folder.path()), Notes::default());
     }
 }

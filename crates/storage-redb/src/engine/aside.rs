@@ -9,13 +9,16 @@ use std::{
 };
 
 use coracle_core::GroupId;
-use coracle_storage::{KvStore, Result, ScanRange, StorageError, files};
+use coracle_storage::{
+    KvStore, Result, ScanRange, StorageError,
+    files::{self, Directory},
+};
 
 use super::{Engine, damaged_path, kv::RedbKv};
 use crate::{
     RedbOptions,
     database::{Database, Mode},
-    file::disk::{Disk, FileSystem},
+    file::disk::{Disk, FileSystem, parent},
     value_log,
 };
 
@@ -27,10 +30,10 @@ const PAGE_ROWS: usize = 4096;
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Sets the database at `path` aside after damage stopped its engine, whether or not the engine could rename it.
-pub(crate) fn keep_damaged_database(path: &Path, reason: &str) -> Result<()> {
+pub(crate) fn keep_damaged_database(dir: &Directory, path: &Path, reason: &str) -> Result<()> {
     for damaged in [path, &damaged_path(path)] {
-        if files::exists(damaged)? {
-            return keep_damaged(path, damaged, reason);
+        if dir.exists(damaged)? {
+            return keep_damaged(dir, path, damaged, reason);
         }
     }
     Ok(())
@@ -38,43 +41,49 @@ pub(crate) fn keep_damaged_database(path: &Path, reason: &str) -> Result<()> {
 
 /// Renames damaged data from the database at `path`. The first occurrence becomes `aside` and later ones
 /// `aside.newest`, whose previous content moves to a numbered file.
-pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
+pub(crate) fn keep_damaged(dir: &Directory, path: &Path, damaged: &Path, reason: &str) -> Result<()> {
     let mut kept = path.with_extension("aside");
-    if files::exists(&kept)? {
+    if dir.exists(&kept)? {
         kept = path.with_extension("aside.newest");
-        if files::exists(&kept)? {
-            rename(&kept, &unused(path, "aside")?)?;
+        if dir.exists(&kept)? {
+            rename(dir, &kept, &unused(dir, path, "aside")?)?;
         }
     }
     // A crash while the database was being marked as damaged leaves only its value log renamed.
     let marked = damaged_path(path);
-    if damaged == path && !has_values(path)? && has_values(&marked)? && !files::exists(&marked)? {
-        files::rename(path, &marked)?;
-        rename(&marked, &kept)?;
+    if damaged == path && !has_values(dir, path)? && has_values(dir, &marked)? && !dir.exists(&marked)? {
+        dir.rename(path, &marked)?;
+        rename(dir, &marked, &kept)?;
     } else {
-        rename(damaged, &kept)?;
+        rename(dir, damaged, &kept)?;
     }
     tracing::warn!(error = reason, kept = %kept.display(), "set damaged key-value data aside; rebuilding the state from snapshots, the log and other nodes");
     Ok(())
 }
 
 /// Renames the intact database at `path`. It stays until an operator deletes it, or its group is deleted.
-pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
-    rename_diverged(path, &unused(path, "diverged")?, reason)
+pub(crate) fn keep_diverged(dir: &Directory, path: &Path, reason: &str) -> Result<()> {
+    rename_diverged(dir, path, &unused(dir, path, "diverged")?, reason)
 }
 
 /// Copies one group's data from the intact database at `path` to a separate database, which is kept until an operator
 /// deletes it or the group is deleted.
-pub(crate) fn keep_diverged_group(path: &Path, group: GroupId, kv: &RedbKv, reason: &str) -> Result<()> {
-    let kept = unused(path, "diverged")?;
+pub(crate) fn keep_diverged_group(
+    dir: &Directory,
+    path: &Path,
+    group: GroupId,
+    kv: &RedbKv,
+    reason: &str,
+) -> Result<()> {
+    let kept = unused(dir, path, "diverged")?;
     let partial = path.with_extension("diverged.part");
-    files::remove(&partial)?;
-    let result = export(kv, group, &partial).and_then(|()| rename_diverged(&partial, &kept, reason));
-    result.and(files::remove(&partial))
+    dir.remove(&partial)?;
+    let result = export(dir, kv, group, &partial).and_then(|()| rename_diverged(dir, &partial, &kept, reason));
+    result.and(dir.remove(&partial))
 }
 
-fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
-    let engine = Arc::new(Engine::open(to, RedbOptions::default(), Mode::Inspect)?);
+fn export(dir: &Directory, kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
+    let engine = Arc::new(Engine::open(dir, to, RedbOptions::default(), Mode::Inspect)?);
     // On a full disk, fail instead of holding space that the other groups need.
     engine.shared.space.close();
     let copy = RedbKv::new(engine.clone(), engine.group(group)?);
@@ -88,25 +97,24 @@ fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
     }
 }
 
-fn rename_diverged(from: &Path, kept: &Path, reason: &str) -> Result<()> {
-    rename(from, kept)?;
+fn rename_diverged(dir: &Directory, from: &Path, kept: &Path, reason: &str) -> Result<()> {
+    rename(dir, from, kept)?;
     tracing::warn!(reason, kept = %kept.display(), "set key-value data aside; delete the file and its .values directory when you no longer need them");
     Ok(())
 }
 
 /// Durably deletes the diverged databases that contain only `group`.
-pub(crate) fn delete_diverged(path: &Path, group: GroupId) -> Result<()> {
+pub(crate) fn delete_diverged(dir: &Directory, path: &Path, group: GroupId) -> Result<()> {
     let is_own = |kept: &Path| {
-        let database = Database::open(Arc::new(FileSystem), kept, PAGE_BYTES, Mode::Plain)?;
+        let database = Database::open(Arc::new(FileSystem(dir.clone())), kept, PAGE_BYTES, Mode::Plain)?;
         let view = database.view()?;
         database.read("list the groups", || Ok(view.applied(group)?.is_some() && !view.has_other_groups(group)?))
     };
-    for kept in numbered(path, "diverged").filter(|kept| kept.is_file()) {
+    for kept in numbered(path, "diverged").filter(|kept| dir.is_file(kept)) {
         match is_own(&kept) {
             Ok(true) => {
-                remove(&kept)?;
-                let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-                files::sync_dir(dir.unwrap_or(Path::new(".")))?;
+                remove(dir, &kept)?;
+                dir.sync_dir(parent(path))?;
             }
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot tell which group was set aside in this file; keeping it"),
@@ -116,13 +124,14 @@ pub(crate) fn delete_diverged(path: &Path, group: GroupId) -> Result<()> {
 }
 
 /// Returns whether [`delete_superseded`] has anything to delete.
-pub(crate) fn has_superseded(path: &Path) -> bool {
-    numbered(path, "aside").any(|old| old.exists() || value_log::directory(&old).exists())
+pub(crate) fn has_superseded(dir: &Directory, path: &Path) -> bool {
+    numbered(path, "aside")
+        .any(|old| [&old, &value_log::directory(&old)].iter().any(|it| matches!(dir.exists(it), Ok(true))))
 }
 
 /// Deletes the numbered damaged databases, keeping the first and the newest.
-pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
-    numbered(path, "aside").try_for_each(|old| remove(&old))
+pub(crate) fn delete_superseded(dir: &Directory, path: &Path) -> Result<()> {
+    numbered(path, "aside").try_for_each(|old| remove(dir, &old))
 }
 
 fn damaged_copies(path: &Path) -> impl Iterator<Item = PathBuf> {
@@ -140,42 +149,42 @@ pub(crate) fn database_bytes(path: &Path) -> u64 {
 }
 
 /// Deletes all damaged databases, once the group's data is known to be intact on other nodes (C35).
-pub(crate) fn delete_damaged(path: &Path) -> Result<()> {
-    damaged_copies(path).filter(|copy| !copy.is_dir()).try_for_each(|copy| remove(&copy))
+pub(crate) fn delete_damaged(dir: &Directory, path: &Path) -> Result<()> {
+    damaged_copies(path).filter(|copy| !dir.is_dir(copy)).try_for_each(|copy| remove(dir, &copy))
 }
 
 /// Renames a value log that has lost its database, because a new database would delete it.
-pub(crate) fn keep_orphaned_values(path: &Path) -> Result<()> {
+pub(crate) fn keep_orphaned_values(dir: &Directory, path: &Path) -> Result<()> {
     let values = value_log::directory(path);
     let kept = value_log::directory(&path.with_extension("orphaned"));
-    if has_values(path)? {
-        FileSystem.remove_directory(&kept)?;
-        files::rename(&values, &kept)?;
+    if has_values(dir, path)? {
+        dir.remove_all(&kept)?;
+        dir.rename(&values, &kept)?;
         tracing::warn!(kept = %kept.display(), "found a value log without its database; delete the directory when you no longer need it");
     }
     Ok(())
 }
 
-fn has_values(database: &Path) -> Result<bool> {
-    Ok(!FileSystem.list(&value_log::directory(database))?.is_empty())
+fn has_values(dir: &Directory, database: &Path) -> Result<bool> {
+    Ok(!FileSystem(dir.clone()).list(&value_log::directory(database))?.is_empty())
 }
 
-fn rename(from: &Path, to: &Path) -> Result<()> {
-    value_log::rename_database(&FileSystem, from, to)
+fn rename(dir: &Directory, from: &Path, to: &Path) -> Result<()> {
+    value_log::rename_database(&FileSystem(dir.clone()), from, to)
 }
 
 /// Deletes a database file and its value log.
-fn remove(path: &Path) -> Result<()> {
-    FileSystem.remove_directory(&value_log::directory(path)).and_then(|()| files::remove(path))
+fn remove(dir: &Directory, path: &Path) -> Result<()> {
+    dir.remove_all(&value_log::directory(path)).and_then(|()| dir.remove(path))
 }
 
 fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {
     (1..=NUMBERED_MAX).map(move |number| path.with_extension(format!("{kind}.{number}")))
 }
 
-fn unused(path: &Path, kind: &str) -> Result<PathBuf> {
+fn unused(dir: &Directory, path: &Path, kind: &str) -> Result<PathBuf> {
     for name in numbered(path, kind) {
-        if !files::exists(&name)? && !files::exists(&value_log::directory(&name))? {
+        if !dir.exists(&name)? && !dir.exists(&value_log::directory(&name))? {
             return Ok(name);
         }
     }

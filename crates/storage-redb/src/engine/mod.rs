@@ -27,7 +27,7 @@ use std::{
 };
 
 use coracle_core::GroupId;
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{Result, StorageError, files::Directory};
 use parking_lot::{Condvar, Mutex};
 
 use self::{
@@ -96,16 +96,16 @@ struct Queue {
 }
 
 impl Engine {
-    pub(crate) fn open(path: &Path, options: RedbOptions, mode: Mode) -> Result<Engine> {
-        crate::file::rename::recover(path)?;
+    pub(crate) fn open(dir: &Directory, path: &Path, options: RedbOptions, mode: Mode) -> Result<Engine> {
+        crate::file::rename::recover(dir, path)?;
         let damaged = damaged_path(path);
-        if !files::exists(path)? {
-            if files::exists(&damaged)? {
+        if !dir.exists(path)? {
+            if dir.exists(&damaged)? {
                 return Err(StorageError::damaged(damaged.display().to_string(), "damage was found earlier"));
             }
-            aside::keep_orphaned_values(path)?;
+            aside::keep_orphaned_values(dir, path)?;
         }
-        let database = Database::open(Arc::new(FileSystem), path, options.cache_bytes, mode)?;
+        let database = Database::open(Arc::new(FileSystem(dir.clone())), path, options.cache_bytes, mode)?;
         let mut engine = Engine::with_database(database, path.to_owned(), (options, Pacing::default()))?;
         if mode != Mode::Inspect {
             engine.spawn("coracle-scrub", Shared::maintain)?;
@@ -405,15 +405,15 @@ impl Shared {
     }
 
     /// Moves the database aside to make room for a new one, and stops the engine. Does nothing if it was already moved.
-    pub(crate) fn set_aside(&self, reason: &str) -> Result<()> {
+    pub(crate) fn set_aside(&self, dir: &Directory, reason: &str) -> Result<()> {
         let renaming = self.renaming.lock();
         match self.check() {
             Ok(()) => {
-                self.database.values.detach_after(|| aside::keep_diverged(&self.path, reason))?;
+                self.database.values.detach_after(|| aside::keep_diverged(dir, &self.path, reason))?;
                 let what = format!("the database was set aside: {reason}");
                 self.stopped.get_or_init(|| StorageError::damaged(self.database.place(), what));
             }
-            Err(error) if error.is_damage() => aside::keep_damaged_database(&self.path, reason)?,
+            Err(error) if error.is_damage() => aside::keep_damaged_database(dir, &self.path, reason)?,
             Err(error) => return Err(error),
         }
         drop(renaming);

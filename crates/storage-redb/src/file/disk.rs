@@ -1,14 +1,17 @@
 //! The directory operations that the engine needs. Tests simulate them.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{
+    Result, StorageError,
+    files::{self, Access, Directory},
+};
 
 use super::{device::DataFile, rename};
 
@@ -40,14 +43,15 @@ pub(crate) trait Disk: Send + Sync {
     fn reserve_bytes(&self, path: &Path) -> Result<u64>;
 }
 
-pub(crate) struct FileSystem;
+/// The real files, in the directory of the database.
+pub(crate) struct FileSystem(pub(crate) Directory);
 
 impl Disk for FileSystem {
     fn find(&self, path: &Path) -> Result<Option<PathBuf>> {
-        if path.is_symlink() {
-            return fs::canonicalize(path).map(Some).map_err(files::io("find", path));
+        match self.0.follow_link(path)? {
+            None => Ok(self.0.exists(path)?.then(|| path.to_owned())),
+            target => Ok(target),
         }
-        Ok(files::exists(path)?.then(|| path.to_owned()))
     }
 
     /// The caller keeps other processes out, but an earlier engine in this process may still be committing.
@@ -55,7 +59,7 @@ impl Disk for FileSystem {
         let deadline = Instant::now() + CLOSING_MAX;
         loop {
             // Open the file each time: the earlier engine may replace it with a copy.
-            match files::try_open_locked(path)? {
+            match self.0.try_open_locked(path)? {
                 Some(file) => return Ok(Arc::new(file)),
                 None if Instant::now() >= deadline => {
                     return Err(StorageError::Locked { place: path.display().to_string() });
@@ -66,45 +70,38 @@ impl Disk for FileSystem {
     }
 
     fn create(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
-        files::private_file().truncate(true).open(path).map_err(files::io("create", path))?;
+        self.0.open_file(path, Access::Truncate).map_err(files::io("create", path))?;
         self.open(path)
     }
 
     fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
-        let directory = path.parent().unwrap_or(Path::new("."));
-        // Above that directory is the node's own, which must not reappear once it has been deleted (C36).
-        if !files::exists(directory)?
-            && directory.parent().is_none_or(|node| node.as_os_str().is_empty() || node.exists())
-        {
-            files::ensure_dir(directory)?;
+        let directory = parent(path);
+        // This fails once the node's own directory has been deleted, which must not reappear (C36).
+        if !self.0.create_dir(directory)? {
+            // An earlier process may have died between creating the directory and syncing its parent.
+            self.0.sync_dir(parent(directory))?;
         }
         let file = self.create(path)?;
-        // An earlier process may have died between creating the directory and syncing its parent.
-        files::sync_dir(&directory.join(".."))?;
-        files::sync_dir(directory).map(|()| file)
+        self.0.sync_dir(directory).map(|()| file)
     }
 
     fn list(&self, directory: &Path) -> Result<Vec<PathBuf>> {
-        if !files::exists(directory)? {
+        if !self.0.exists(directory)? {
             return Ok(Vec::new());
         }
-        let paths = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        paths.map_err(files::io("list", directory))
+        self.0.list(directory).map_err(files::io("list", directory))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        rename::rename(from, to)
+        rename::rename(&self.0, from, to)
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
-        files::remove(path)
+        self.0.remove(path)
     }
 
     fn remove_directory(&self, directory: &Path) -> Result<()> {
-        if files::exists(directory)? {
-            files::retry_while_in_use(|| fs::remove_dir_all(directory)).map_err(files::io("delete", directory))?;
-        }
-        Ok(())
+        self.0.remove_all(directory)
     }
 
     fn reserve_bytes(&self, path: &Path) -> Result<u64> {
@@ -125,6 +122,11 @@ fn volume(path: &Path) -> Result<Option<files::DiskSpace>> {
         Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         measured => measured.map(Some),
     }
+}
+
+/// Returns the directory that contains `path`.
+pub(crate) fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Appends a suffix to a file name.

@@ -8,9 +8,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use coracle_storage::{Result, files};
+use coracle_storage::{Result, files::Directory};
 
-use super::disk::{Disk, FileSystem, with_suffix};
+use super::disk::{Disk, FileSystem, parent, with_suffix};
 
 /// Suffix for a complete file that is about to replace the database.
 const NEXT: &str = ".next";
@@ -18,23 +18,23 @@ const NEXT: &str = ".next";
 const REPLACED: &str = ".replaced.";
 
 /// Renames a file or directory durably.
-pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
+pub(super) fn rename(dir: &Directory, from: &Path, to: &Path) -> Result<()> {
     if cfg!(not(windows)) {
-        return files::rename(from, to);
+        return dir.rename(from, to);
     }
     match fs::rename(from, to) {
-        Ok(()) => files::sync_dir(parent(to)),
-        Err(_) if from.is_dir() => move_files(from, to),
-        Err(_) if to.is_file() => replace_in_steps(from, to),
-        Err(_) => files::rename(from, to),
+        Ok(()) => dir.sync_dir(parent(to)),
+        Err(_) if from.is_dir() => move_files(dir, from, to),
+        Err(_) if to.is_file() => replace_in_steps(dir, from, to),
+        Err(_) => dir.rename(from, to),
     }
 }
 
 /// Cleans up after a crash that interrupted the replacement of the database at `path`.
 ///
 /// This runs on every system, because the directory may have been copied from Windows.
-pub(crate) fn recover(path: &Path) -> Result<()> {
-    if with_suffix(path, NEXT).exists() { finish_replacement(path) } else { Ok(()) }
+pub(crate) fn recover(dir: &Directory, path: &Path) -> Result<()> {
+    if dir.is_file(&with_suffix(path, NEXT)) { finish_replacement(dir, path) } else { Ok(()) }
 }
 
 /// Returns the database that `path` was about to replace, if any. The two share a value log.
@@ -43,48 +43,48 @@ pub(crate) fn replacement_target(path: &Path) -> Option<PathBuf> {
 }
 
 /// Moves a directory file by file. After a crash, each file is in one of the two directories.
-fn move_files(from: &Path, to: &Path) -> Result<()> {
-    files::ensure_dir(to)?;
+fn move_files(dir: &Directory, from: &Path, to: &Path) -> Result<()> {
+    dir.ensure_dir(to)?;
     // Deleted files may still be listed, but cannot be opened.
-    for file in FileSystem.list(from)?.into_iter().filter(|file| file.exists()) {
-        files::rename(&file, &to.join(file.file_name().unwrap_or_default()))?;
+    for file in FileSystem(dir.clone()).list(from)?.into_iter().filter(|file| file.exists()) {
+        dir.rename(&file, &to.join(file.file_name().unwrap_or_default()))?;
     }
-    files::sync_dir(from)?;
+    dir.sync_dir(from)?;
     // Such files also keep the directory from being deleted, which is harmless.
     let _ = fs::remove_dir(from);
     Ok(())
 }
 
-fn replace_in_steps(from: &Path, to: &Path) -> Result<()> {
+fn replace_in_steps(dir: &Directory, from: &Path, to: &Path) -> Result<()> {
     let next = with_suffix(to, NEXT);
-    files::rename(from, &next)?;
-    let last = replaced_files(to)?.into_iter().map(|(number, _)| number).max().unwrap_or(0);
+    dir.rename(from, &next)?;
+    let last = replaced_files(dir, to)?.into_iter().map(|(number, _)| number).max().unwrap_or(0);
     let replaced = with_suffix(to, &format!("{REPLACED}{}", last.wrapping_add(1)));
-    files::rename(to, &replaced)?;
-    files::remove(&replaced)?;
-    files::rename(&next, to)
+    dir.rename(to, &replaced)?;
+    dir.remove(&replaced)?;
+    dir.rename(&next, to)
 }
 
 /// Keeps the old database if it is still in place, and otherwise installs the new one. Both have the same content.
-fn finish_replacement(path: &Path) -> Result<()> {
-    replaced_files(path)?.iter().try_for_each(|(_, file)| files::remove(file))?;
+fn finish_replacement(dir: &Directory, path: &Path) -> Result<()> {
+    replaced_files(dir, path)?.iter().try_for_each(|(_, file)| dir.remove(file))?;
     let next = with_suffix(path, NEXT);
-    if files::exists(path)? {
-        files::remove(&next)?;
-        return files::sync_dir(parent(path));
+    if dir.exists(path)? {
+        dir.remove(&next)?;
+        return dir.sync_dir(parent(path));
     }
-    files::rename(&next, path)
+    dir.rename(&next, path)
 }
 
 /// Lists a database's replaced files with their numbers.
-fn replaced_files(path: &Path) -> Result<Vec<(u64, PathBuf)>> {
+fn replaced_files(dir: &Directory, path: &Path) -> Result<Vec<(u64, PathBuf)>> {
     let prefix = format!("{}{REPLACED}", path.file_name().unwrap_or_default().display());
     let number = |file: &Path| file.file_name()?.to_string_lossy().strip_prefix(&prefix)?.parse().ok();
-    Ok(FileSystem.list(parent(path))?.into_iter().filter_map(|file| Some((number(&file)?, file))).collect())
-}
-
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    Ok(FileSystem(dir.clone())
+        .list(parent(path))?
+        .into_iter()
+        .filter_map(|file| Some((number(&file)?, file)))
+        .collect())
 }
 
 #[cfg(test)]
@@ -94,8 +94,12 @@ mod tests {
     use super::*;
     use crate::file::device::DataFile;
 
+    fn by_name() -> Directory {
+        Directory::by_name(Path::new(""))
+    }
+
     fn create(path: &Path, byte: u8) -> Arc<dyn DataFile> {
-        let file = FileSystem.create_durably(path).unwrap();
+        let file = FileSystem(by_name()).create_durably(path).unwrap();
         file.write_at(&[byte], 0).unwrap();
         file
     }
@@ -114,11 +118,11 @@ mod tests {
             let mut open = vec![create(&path, 0)];
             for byte in [1, 2] {
                 open.push(create(&copy, byte));
-                replace(&copy, &path).unwrap();
+                replace(&by_name(), &copy, &path).unwrap();
                 assert_eq!(fs::read(&path).unwrap(), [byte]);
             }
             assert_eq!(Vec::from_iter(open.into_iter().map(read)), [0, 1, 2]);
-            assert_eq!(FileSystem.list(dir.path()).unwrap(), [path]);
+            assert_eq!(FileSystem(by_name()).list(dir.path()).unwrap(), [path]);
         }
     }
 
@@ -128,9 +132,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             names.iter().for_each(|name| fs::write(dir.path().join(name), name).unwrap());
             let path = dir.path().join("db");
-            recover(&path).unwrap();
+            recover(&by_name(), &path).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), names[0]);
-            assert_eq!(FileSystem.list(dir.path()).unwrap(), [path]);
+            assert_eq!(FileSystem(by_name()).list(dir.path()).unwrap(), [path]);
         }
     }
 
@@ -139,7 +143,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
         let open = [create(&to.join("1"), 1), create(&from.join("2"), 2)];
-        if cfg!(windows) { rename(&from, &to) } else { move_files(&from, &to) }.unwrap();
+        if cfg!(windows) { rename(&by_name(), &from, &to) } else { move_files(&by_name(), &from, &to) }.unwrap();
         assert_eq!(["1", "2"].map(|name| fs::read(to.join(name)).unwrap()[0]), open.map(read));
         assert!(!from.exists());
     }

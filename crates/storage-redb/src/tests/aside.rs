@@ -133,7 +133,10 @@ fn damaged_data_is_kept_within_a_limit_until_a_replacement_is_installed() {
     let names = ["aside", "aside.1", "aside.2", "aside.3", "aside.4", "aside.newest", "redb"];
     for name in names {
         fs::write(&path, name).unwrap();
-        assert_eq!(RedbEngine::set_aside(&path, &path, "a test").is_ok(), name != "redb");
+        assert_eq!(
+            RedbEngine::set_aside(&crate::directory_of(&path).unwrap(), &path, &path, "a test").is_ok(),
+            name != "redb"
+        );
     }
     assert_eq!(names.map(|name| fs::read_to_string(path.with_extension(name)).unwrap()), names);
 

@@ -471,7 +471,7 @@ fn crash_while_a_database_is_marked_as_damaged_keeps_it_with_its_values() {
     drop(engine);
     fs::rename(value_log::directory(&path), value_log::directory(&RedbEngine::damaged_path(&path))).unwrap();
     assert!(RedbEngine::open(&path, RedbOptions::default()).unwrap_err().is_damage());
-    RedbEngine::set_aside(&path, &path, "damaged").unwrap();
+    RedbEngine::set_aside(&crate::directory_of(&path).unwrap(), &path, &path, "damaged").unwrap();
     assert_eq!(read(&path.with_extension("aside")), [1; 5]);
 }
 
@@ -500,7 +500,7 @@ fn crash_between_the_renames_deletes_no_values() {
     let moved = value_log::directory(&path.with_extension("diverged.1"));
     fs::rename(value_log::directory(&path), &moved).unwrap();
     assert!(RedbEngine::open(&path, RedbOptions::default()).unwrap_err().is_damage());
-    RedbEngine::set_aside(&path, &path, "damaged").unwrap();
+    RedbEngine::set_aside(&crate::directory_of(&path).unwrap(), &path, &path, "damaged").unwrap();
     let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
     assert!(kv.set_aside("diverged").unwrap());
     fs::rename(path.with_extension("aside"), path.with_extension("diverged.1")).unwrap();
@@ -532,7 +532,7 @@ fn value_log_is_set_aside_with_its_database() {
     drop((kv, engine));
     assert_eq!((read(&directory.path().join("state.diverged.1")), read(&path)), (vec![1; 5], vec![2; 2]));
 
-    RedbEngine::set_aside(&path, &path, "damaged").unwrap();
+    RedbEngine::set_aside(&crate::directory_of(&path).unwrap(), &path, &path, "damaged").unwrap();
     assert_eq!(read(&directory.path().join("state.aside")), [2; 2]);
     RedbEngine::open(&path, RedbOptions::default()).unwrap().delete_group(GROUP).unwrap();
     let mut names: Vec<_> = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();

@@ -9,5 +9,5 @@ use crate::SledOptions;
 
 /// Opens the database in `path`. The data need not survive the process.
 pub(crate) fn open(path: &Path) -> Result<Engine> {
-    Engine::open_with(path, &SledOptions::default(), files::lock(path)?, Box::new(|| Ok(())))
+    Engine::open_with(files::Directory::open(path)?, &SledOptions::default(), files::lock(path)?, Box::new(|| Ok(())))
 }

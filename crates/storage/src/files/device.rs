@@ -14,6 +14,13 @@ pub fn durability(dir: &Path) -> Result<Durability> {
     Ok(if file_system(dir)?.has_durable_syncs { Durability::PowerLoss } else { Durability::ProcessCrash })
 }
 
+/// Returns the name of the file system that holds `path`, or would hold it once it is created, if its files usually
+/// disappear with a reboot or a container: tmpfs, ramfs or overlayfs.
+pub fn ephemeral_file_system(path: &Path) -> Option<&'static str> {
+    let path = std::path::absolute(path).ok()?;
+    path.ancestors().find_map(|path| volume::file_system(path).ok())?.ephemeral
+}
+
 /// Returns whether already written space can be overwritten when the disk is full. Copy-on-write file systems need new
 /// space to do that.
 ///
@@ -112,6 +119,7 @@ mod tests {
     fn tmpfs_survives_only_process_crash() {
         coracle_test_scope::require!(coracle_test_scope::is_linux("the test uses /dev/shm"));
         assert_eq!(durability(Path::new("/dev/shm")).unwrap(), Durability::ProcessCrash);
+        assert_eq!(ephemeral_file_system(Path::new("/dev/shm/not/created/yet")), Some("tmpfs"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use parking_lot::Mutex;
 
 use self::clusters::Appender;
-use crate::files;
+use crate::files::Directory;
 
 mod clusters;
 #[cfg(feature = "fuzzing")]
@@ -37,7 +37,7 @@ const APPENDED_GROUPS_MIN: usize = 64;
 /// The identity of an open store. It serializes changes, and records a cluster ID in amortized constant time.
 #[derive(Debug)]
 pub struct IdentityFile {
-    dir: PathBuf,
+    dir: Directory,
     /// Held while the files are read or written. `None` if the next append must look at the files first.
     appender: Mutex<Option<Appender>>,
     waiting: Mutex<Waiting>,
@@ -51,8 +51,8 @@ struct Waiting {
 }
 
 impl IdentityFile {
-    /// Uses the identity in `dir`, which the caller has [locked](files::lock).
-    pub fn new(dir: PathBuf) -> IdentityFile {
+    /// Uses the identity in `dir`, which the caller has [locked](Directory::lock).
+    pub fn new(dir: Directory) -> IdentityFile {
         IdentityFile { dir, appender: Mutex::default(), waiting: Mutex::default() }
     }
 
@@ -63,7 +63,7 @@ impl IdentityFile {
     pub fn read(&self) -> Result<Option<Identity>> {
         let _unchanged = self.appender.lock();
         clusters::sync(&self.dir)?;
-        read(&self.dir)
+        read_in(&self.dir)
     }
 
     /// Durably replaces the identity with the one that `change` computes from the stored one, unless that is `None`.
@@ -73,7 +73,7 @@ impl IdentityFile {
     pub fn update(&self, change: impl FnOnce(Option<Identity>) -> Option<Identity>) -> Result<()> {
         let mut appender = self.appender.lock();
         *appender = None;
-        change(read(&self.dir)?).map_or(Ok(()), |identity| write(&self.dir, &identity))
+        change(read_in(&self.dir)?).map_or(Ok(()), |identity| write_in(&self.dir, &identity))
     }
 
     /// Implements [`Store::set_cluster`](crate::Store::set_cluster). Concurrent calls share a sync.
@@ -109,14 +109,14 @@ impl IdentityFile {
     /// that a crash has torn, or whose sync has failed.
     fn add(&self, appender: &mut Option<Appender>, entries: &[(GroupId, ClusterId)]) -> Result<()> {
         if let Some(mut open) = appender.take()
-            && open.append(entries)?
+            && open.append(&self.dir, entries)?
         {
             *appender = Some(open);
             return Ok(());
         }
-        let mut identity = read(&self.dir)?.ok_or_else(StorageError::no_identity)?;
+        let mut identity = read_in(&self.dir)?.ok_or_else(StorageError::no_identity)?;
         identity.clusters.extend(entries.iter().copied());
-        write(&self.dir, &identity)?;
+        write_in(&self.dir, &identity)?;
         let groups = identity.groups().count();
         if groups >= APPENDED_GROUPS_MIN {
             *appender = Some(Appender::create(&self.dir, stamp(encode(&identity).as_bytes()), groups)?);
@@ -140,8 +140,16 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 /// # Errors
 /// Fails if the file cannot be read or is damaged.
 pub fn read(dir: &Path) -> Result<Option<Identity>> {
-    let path = path(dir);
-    let Some(content) = files::read(&path)? else { return Ok(None) };
+    read_in(&Directory::by_name(dir))
+}
+
+/// Like [`read`], in an open directory.
+///
+/// # Errors
+/// Fails like [`read`].
+pub fn read_in(dir: &Directory) -> Result<Option<Identity>> {
+    let path = path(dir.path());
+    let Some(content) = dir.read(&path)? else { return Ok(None) };
     let mut identity = parse(&content).map_err(|what| StorageError::damaged(path.display().to_string(), what))?;
     identity.clusters.extend(clusters::read(dir, stamp(&content))?);
     Ok(Some(identity))
@@ -164,10 +172,18 @@ pub fn check_engine(dir: &Path, identity: &Identity, expected: &str) -> Result<(
 /// # Errors
 /// Fails if the file cannot be written, or if a name contains a line break.
 pub fn write(dir: &Path, identity: &Identity) -> Result<()> {
+    write_in(&Directory::by_name(dir), identity)
+}
+
+/// Like [`write()`], in an open directory.
+///
+/// # Errors
+/// Fails like [`write()`].
+pub fn write_in(dir: &Directory, identity: &Identity) -> Result<()> {
     if [&identity.cluster_name, &identity.engine].iter().any(|text| text.contains(['\n', '\r'])) {
         return Err(StorageError::Invalid("cluster and engine names must not contain line breaks".into()));
     }
-    files::replace(&path(dir), encode(identity).as_bytes())?;
+    dir.replace(&path(dir.path()), encode(identity).as_bytes())?;
     clusters::remove(dir)
 }
 
@@ -289,7 +305,7 @@ mod tests {
     /// Creates an identity with cluster `g` for each group `g` up to `groups`.
     fn with_groups(groups: u64) -> (tempfile::TempDir, IdentityFile, Identity) {
         let dir = tempfile::tempdir_in(crate::conformance::temp_dir()).unwrap();
-        let file = IdentityFile::new(dir.path().to_owned());
+        let file = IdentityFile::new(Directory::open(dir.path()).unwrap());
         let mut expected = identity();
         write(dir.path(), &expected).unwrap();
         for group in 2..=groups {
@@ -329,7 +345,7 @@ mod tests {
         for (kept, filler) in (64..92).flat_map(|kept| [(kept, &[][..]), (kept, &[0xa5; 40])]) {
             fs::write(path(dir.path()), &stored).unwrap();
             fs::write(&appended, [&whole[..kept], filler].concat()).unwrap();
-            let file = IdentityFile::new(dir.path().to_owned());
+            let file = IdentityFile::new(Directory::open(dir.path()).unwrap());
             assert_eq!(file.read().unwrap().as_ref(), Some(&expected));
             [70, 71].into_iter().for_each(|group| file.set_cluster(GroupId(group), ClusterId(1)).unwrap());
             assert_eq!(file.read().unwrap().unwrap().groups().count(), 68);

@@ -1,8 +1,12 @@
 //! File utilities for adapters that keep their data in a directory: atomic replacement, the identity file, locking,
 //! snapshots, and record encoding.
+//!
+//! The functions here look files up by name. An open store changes its files through a [`Directory`] instead.
 
+mod at;
 pub mod codec;
 mod device;
+mod directory;
 mod entries;
 pub mod identity;
 mod locks;
@@ -11,22 +15,21 @@ mod private;
 mod snapshot;
 mod volume;
 
+pub use at::Access;
 pub use device::{
-    DiskSpace, can_reserve, directory_bytes, disk_space, durability, evict_pages, is_full, is_unreadable,
+    DiskSpace, can_reserve, directory_bytes, disk_space, durability, ephemeral_file_system, evict_pages, is_full,
+    is_unreadable,
 };
 #[doc(hidden)]
 pub use device::{allocated_bytes, default_reserve};
+pub use directory::Directory;
 pub use entries::{open_for_sync, retry_while_in_use};
-pub use locks::{lock, lock_shared, try_open_locked};
+pub use locks::{lock, lock_shared};
 pub use positional::{read_exact_at, write_all_at};
 pub use private::{ensure_store_dir, make_private, private_file};
 pub use snapshot::{FileSnapshots, SnapshotDirs, read_snapshot_meta};
 
-use std::{
-    fs,
-    io::{ErrorKind, Write},
-    path::{Path, PathBuf},
-};
+use std::path::Path;
 
 use crate::{Result, StorageError};
 
@@ -59,7 +62,7 @@ fn parent(path: &Path) -> &Path {
 /// # Errors
 /// Fails if the directory cannot be synced.
 pub fn sync_dir(path: &Path) -> Result<()> {
-    open_for_sync(path).and_then(|dir| dir.sync_all()).map_err(io("sync the directory", path))
+    by_name().sync_dir(path)
 }
 
 /// Replaces a file. The new content is durable when this function returns.
@@ -67,8 +70,7 @@ pub fn sync_dir(path: &Path) -> Result<()> {
 /// # Errors
 /// Fails if the file cannot be written or synced, in which case the old file remains.
 pub fn replace(path: &Path, content: &[u8]) -> Result<()> {
-    let temporary = write_temporary(path, content, true)?;
-    rename(&temporary, path)
+    by_name().replace(path, content)
 }
 
 /// Replaces a file without syncing it. After a power loss, the file may have its old contents or be damaged.
@@ -76,8 +78,7 @@ pub fn replace(path: &Path, content: &[u8]) -> Result<()> {
 /// # Errors
 /// Fails if the file cannot be written.
 pub fn replace_lazily(path: &Path, content: &[u8]) -> Result<()> {
-    let temporary = write_temporary(path, content, false)?;
-    retry_while_in_use(|| fs::rename(&temporary, path)).map_err(io("replace", path))
+    by_name().replace_lazily(path, content)
 }
 
 /// Durably renames a file or directory, replacing any file or empty directory at the destination. On Windows, a
@@ -86,8 +87,7 @@ pub fn replace_lazily(path: &Path, content: &[u8]) -> Result<()> {
 /// # Errors
 /// Fails if the file cannot be renamed, or if its directory cannot be synced.
 pub fn rename(from: &Path, to: &Path) -> Result<()> {
-    retry_while_in_use(|| fs::rename(from, to)).map_err(io("replace", to))?;
-    sync_dir(parent(to))
+    by_name().rename(from, to)
 }
 
 /// Returns whether a file or directory exists.
@@ -95,10 +95,7 @@ pub fn rename(from: &Path, to: &Path) -> Result<()> {
 /// # Errors
 /// Fails if this cannot be determined, or if the path is a dangling symlink, which may mean that a disk is not mounted.
 pub fn exists(path: &Path) -> Result<bool> {
-    match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound && fs::symlink_metadata(path).is_err() => Ok(false),
-        found => found.map(|_| true).map_err(io("find", path)),
-    }
+    by_name().exists(path)
 }
 
 /// Reads a file. Returns `None` if it does not exist.
@@ -107,12 +104,7 @@ pub fn exists(path: &Path) -> Result<bool> {
 /// Fails with [`StorageError::Damaged`] if the device cannot read the file, and with [`StorageError::Io`] if the file
 /// cannot be opened.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Ok(content) => Ok(Some(content)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) if is_unreadable(&error) => Err(unreadable(path, &error)),
-        Err(error) => Err(io("read", path)(error)),
-    }
+    by_name().read(path)
 }
 
 /// Deletes a file. A missing file is not an error.
@@ -120,10 +112,11 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 /// # Errors
 /// Fails if the file exists and cannot be deleted.
 pub fn remove(path: &Path) -> Result<()> {
-    match retry_while_in_use(|| fs::remove_file(path)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(io("delete", path)(error)),
-        _ => Ok(()),
-    }
+    by_name().remove(path)
+}
+
+fn by_name() -> Directory {
+    Directory::by_name(Path::new(""))
 }
 
 /// Creates the error for a file that the device cannot read. Such a file counts as damaged.
@@ -134,24 +127,6 @@ pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> StorageError {
 /// Returns a function that adds the operation and the path to an I/O error.
 pub fn io<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(std::io::Error) -> StorageError + 'a {
     move |error| StorageError::io(format!("{operation} {}", path.display()), error)
-}
-
-/// Writes a temporary file next to `path` and returns its path.
-fn write_temporary(path: &Path, content: &[u8], sync: bool) -> Result<PathBuf> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let temporary = PathBuf::from(temporary);
-    let write = || {
-        let mut file = private_file().truncate(true).open(&temporary)?;
-        file.write_all(content)?;
-        if sync { file.sync_all() } else { Ok(()) }
-    };
-    if let Err(error) = write() {
-        // The partial file may be what fills the disk.
-        let _ = fs::remove_file(&temporary);
-        return Err(io("write", &temporary)(error));
-    }
-    Ok(temporary)
 }
 
 #[cfg(test)]

@@ -29,11 +29,6 @@ pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     create(path, 0o700)
 }
 
-/// Creates a directory with mode 0700 in an existing one. An existing directory is not an error.
-pub(super) fn create_subdir(path: &Path) -> io::Result<()> {
-    dir_builder(0o700).create(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
-}
-
 #[cfg_attr(not(unix), expect(unused_mut, unused_variables, reason = "only Unix has permission bits"))]
 fn dir_builder(mode: u32) -> DirBuilder {
     let mut builder = DirBuilder::new();

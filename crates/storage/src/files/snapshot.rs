@@ -11,7 +11,7 @@
 mod dirs;
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     sync::{
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use coracle_core::SnapshotMeta;
 
 pub use self::dirs::SnapshotDirs;
-use crate::files::{self, codec};
+use crate::files::{self, Access, Directory, codec};
 
 /// Number of bytes after which a snapshot is synced while the next bytes are written.
 /// With a single sync at the end, the log's syncs would wait until the whole snapshot is on disk.
@@ -56,6 +56,8 @@ pub struct FileSnapshots {
 /// Directory of a group's snapshots. Clones share the lock.
 #[derive(Clone, Debug)]
 struct Dir {
+    /// The store's directory, through which all files are reached.
+    store: Directory,
     path: PathBuf,
     /// Whether the directory exists. Otherwise the first snapshot creates it.
     exists: Arc<AtomicBool>,
@@ -72,43 +74,40 @@ impl FileSnapshots {
     /// # Errors
     /// Fails if the directory cannot be created or listed, or if an incomplete file cannot be deleted.
     pub fn open(path: PathBuf) -> Result<FileSnapshots> {
-        FileSnapshots::open_in(path, None)
-    }
-
-    /// Opens the snapshots of a store whose directory is locked. The lock is held until the last snapshot is written
-    /// and closed.
-    ///
-    /// # Errors
-    /// Fails like [`FileSnapshots::open`].
-    pub fn open_locked(path: PathBuf, lock: Arc<File>) -> Result<FileSnapshots> {
-        FileSnapshots::open_in(path, Some(lock))
-    }
-
-    fn open_in(path: PathBuf, lock: Option<Arc<File>>) -> Result<FileSnapshots> {
         files::ensure_dir(&path)?;
-        let dir = Dir { path, exists: Arc::new(AtomicBool::new(true)), scan_lock: Arc::default(), _lock: lock };
-        let old_parts = dir.list(PART)?.into_iter().filter(|path| is_old(path));
+        FileSnapshots::open_in(Directory::open(&path)?, path, None)
+    }
+
+    /// Opens an existing directory. The store's lock is held until the last snapshot is written and closed.
+    fn open_in(store: Directory, path: PathBuf, lock: Option<Arc<File>>) -> Result<FileSnapshots> {
+        // A killed process may have left entries that are not durable yet.
+        store.sync_dir(&path)?;
+        let dir = Dir { store, path, exists: Arc::new(AtomicBool::new(true)), scan_lock: Arc::default(), _lock: lock };
+        let old_parts = dir.list(PART)?.into_iter().filter(|path| is_old(&dir.store, path));
         for path in dir.list(NEW)?.into_iter().chain(dir.list("tmp")?).chain(old_parts) {
-            files::remove(&path)?;
+            dir.store.remove(&path)?;
         }
         for data in dir.list(DATA)? {
-            if !data.with_extension(META).exists() {
-                files::remove(&data)?;
+            if !dir.store.is_file(&data.with_extension(META)) {
+                dir.store.remove(&data)?;
             }
         }
         Ok(FileSnapshots { dir, next_new: AtomicU64::new(0) })
     }
 
     /// Returns the snapshots in a directory that does not exist yet, without creating it.
-    fn empty(path: PathBuf, lock: Arc<File>) -> FileSnapshots {
-        let dir = Dir { path, exists: Arc::default(), scan_lock: Arc::default(), _lock: Some(lock) };
+    fn empty(store: Directory, path: PathBuf, lock: Arc<File>) -> FileSnapshots {
+        let dir = Dir { store, path, exists: Arc::default(), scan_lock: Arc::default(), _lock: Some(lock) };
         FileSnapshots { dir, next_new: AtomicU64::new(0) }
     }
 }
 
 /// Returns whether nothing was written to a partly received snapshot for long.
-fn is_old(part: &Path) -> bool {
-    let age = fs::metadata(part).and_then(|metadata| metadata.modified()).map(|modified| modified.elapsed());
+fn is_old(store: &Directory, part: &Path) -> bool {
+    let age = store
+        .open_file(part, Access::Read)
+        .and_then(|file| file.metadata()?.modified())
+        .map(|modified| modified.elapsed());
     matches!(age, Ok(Ok(age)) if age > PART_AGE_MAX)
 }
 
@@ -124,15 +123,17 @@ impl Dir {
     /// Durably creates the directory, unless it exists.
     fn create(&self) -> Result<()> {
         if !self.exists() {
-            files::private::create_subdir(&self.path).map_err(files::io("create the directory", &self.path))?;
-            files::sync_dir(files::parent(&self.path))?;
+            if !self.store.create_dir(&self.path)? {
+                // The sync after an earlier attempt may have failed, or still be running.
+                self.store.sync_dir(files::parent(&self.path))?;
+            }
             self.exists.store(true, Ordering::Release);
         }
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        if self.exists() { files::sync_dir(&self.path) } else { Ok(()) }
+        if self.exists() { self.store.sync_dir(&self.path) } else { Ok(()) }
     }
 
     /// Returns the files with the given extension.
@@ -140,24 +141,16 @@ impl Dir {
         if !self.exists() {
             return Ok(Vec::new());
         }
-        let read = || {
-            let mut found = Vec::new();
-            for file in fs::read_dir(&self.path)? {
-                let path = file?.path();
-                if path.extension().is_some_and(|found| found == extension) {
-                    found.push(path);
-                }
-            }
-            Ok(found)
-        };
-        read().map_err(files::io("list", &self.path))
+        let mut found = self.store.list(&self.path).map_err(files::io("list", &self.path))?;
+        found.retain(|path| path.extension().is_some_and(|found| found == extension));
+        Ok(found)
     }
 
     /// Lists the snapshots, the newest first.
     fn scan(&self) -> Result<Listing> {
         let mut found = Listing::default();
         for path in self.list(META)? {
-            match read_meta(&path) {
+            match read_meta(&self.store, &path) {
                 Ok(meta) => found.complete.push((meta, path)),
                 Err(error @ StorageError::Damaged { .. }) => found.damaged.push((error, path)),
                 Err(error) => return Err(error),
@@ -175,9 +168,9 @@ impl Dir {
         let damaged = damaged.into_iter().map(|(_, path)| path).filter(|path| *path != kept);
         let others = complete.into_iter().map(|(_, path)| path).filter(|path| *path != kept);
         for path in damaged.chain(others.skip(others_kept)) {
-            delete(&path)?;
+            delete(&self.store, &path)?;
         }
-        self.list(DAMAGED)?.iter().try_for_each(|path| files::remove(path))
+        self.list(DAMAGED)?.iter().try_for_each(|path| self.store.remove(path))
     }
 
     /// Deletes the snapshots that a new one replaces. The newest of the others stays: it may be in transfer to a peer
@@ -198,17 +191,17 @@ struct Listing {
 
 /// Deletes the snapshot whose metadata is at `meta`. The metadata is deleted first: without it, the data does not count
 /// as a snapshot.
-fn delete(meta: &Path) -> Result<()> {
-    files::remove(meta)?;
-    files::remove(&meta.with_extension(DATA))
+fn delete(store: &Directory, meta: &Path) -> Result<()> {
+    store.remove(meta)?;
+    store.remove(&meta.with_extension(DATA))
 }
 
 /// Sets a file aside by renaming it. An absent file is not an error.
-fn set_aside(path: &Path) -> Result<()> {
+fn set_aside(store: &Directory, path: &Path) -> Result<()> {
     let mut aside = path.as_os_str().to_owned();
     aside.push(".");
     aside.push(DAMAGED);
-    match files::retry_while_in_use(|| fs::rename(path, &aside)) {
+    match store.rename_lazily(path, aside.as_ref()) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("set aside", path)(error)),
         _ => Ok(()),
     }
@@ -220,19 +213,23 @@ fn set_aside(path: &Path) -> Result<()> {
 /// Fails if the file is missing, damaged or unreadable.
 #[doc(hidden)]
 pub fn read_snapshot_meta(path: &Path) -> Result<SnapshotMeta> {
+    decode_meta(path, files::read(path)?)
+}
+
+fn decode_meta(path: &Path, content: Option<Vec<u8>>) -> Result<SnapshotMeta> {
     let place = || path.display().to_string();
-    let content = files::read(path)?.ok_or_else(|| StorageError::damaged(place(), "the file was deleted"))?;
+    let content = content.ok_or_else(|| StorageError::damaged(place(), "the file was deleted"))?;
     codec::open(META_NAME, &content).map_err(|what| StorageError::damaged(place(), what))
 }
 
-fn read_meta(path: &Path) -> Result<SnapshotMeta> {
-    let meta = read_snapshot_meta(path)?;
+fn read_meta(store: &Directory, path: &Path) -> Result<SnapshotMeta> {
+    let meta = decode_meta(path, store.read(path)?)?;
     let data = path.with_extension(DATA);
-    let size = match fs::metadata(&data) {
+    let size = match store.file_len(&data) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Err(StorageError::damaged(data.display().to_string(), "the file is missing"));
         }
-        found => found.map_err(files::io("read", &data))?.len(),
+        found => found.map_err(files::io("read", &data))?,
     };
     if size != meta.size {
         let what = format!("the file is {size} bytes long, expected {}", meta.size);
@@ -255,7 +252,7 @@ impl SnapshotStore for FileSnapshots {
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>> {
         let part = self.dir.file(meta.content, PART);
         for other in self.dir.list(PART)?.into_iter().filter(|path| *path != part) {
-            files::remove(&other)?;
+            self.dir.store.remove(&other)?;
         }
         Ok(Box::new(Writer::open(self.dir.clone(), part, Some(meta.size))?))
     }
@@ -263,15 +260,15 @@ impl SnapshotStore for FileSnapshots {
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>> {
         let meta = self.dir.file(content, META);
         // A restart ignores a snapshot with damaged metadata or a wrong size, so the scrub must not accept it either.
-        let checked = if offset == 0 { read_meta(&meta).map(drop) } else { Ok(()) };
-        if !meta.exists() {
+        let checked = if offset == 0 { read_meta(&self.dir.store, &meta).map(drop) } else { Ok(()) };
+        if !self.dir.store.is_file(&meta) {
             return Ok(None);
         }
         checked?;
         let path = self.dir.file(content, DATA);
         let mut data = Vec::new();
         let read = |data: &mut Vec<u8>| {
-            let mut file = File::open(&path)?;
+            let mut file = self.dir.store.open_file(&path, Access::Read)?;
             // Reserving the whole size avoids the copies of a growing buffer.
             let rest = file.metadata()?.len().saturating_sub(offset).min(len as u64);
             data.reserve_exact(rest as usize);
@@ -288,7 +285,7 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn evict(&self, content: u64) {
-        if let Ok(file) = File::open(self.dir.file(content, DATA)) {
+        if let Ok(file) = self.dir.store.open_file(&self.dir.file(content, DATA), Access::Read) {
             files::evict_pages(&file, 0, file.metadata().map_or(0, |metadata| metadata.len()));
         }
     }
@@ -301,8 +298,8 @@ impl SnapshotStore for FileSnapshots {
 
     fn discard(&self, content: u64) -> Result<()> {
         let _unchanged = self.dir.scan_lock.lock();
-        set_aside(&self.dir.file(content, META))?;
-        set_aside(&self.dir.file(content, DATA))?;
+        set_aside(&self.dir.store, &self.dir.file(content, META))?;
+        set_aside(&self.dir.store, &self.dir.file(content, DATA))?;
         self.dir.sync()
     }
 
@@ -347,7 +344,8 @@ impl Writer {
     fn open(dir: Dir, path: PathBuf, resumed_max: Option<u64>) -> Result<Writer> {
         dir.create()?;
         let open = || {
-            let mut file = files::private_file().truncate(resumed_max.is_none()).open(&path)?;
+            let access = if resumed_max.is_some() { Access::Create } else { Access::Truncate };
+            let mut file = dir.store.open_file(&path, access)?;
             if resumed_max.is_some_and(|max| file.metadata().is_ok_and(|found| found.len() > max)) {
                 file.set_len(0)?;
             }
@@ -398,7 +396,7 @@ impl Writer {
     /// Syncs the data file and renames it to `data`. The snapshot is not complete before its metadata is written.
     fn finish(&mut self, data: &Path) -> Result<()> {
         self.wait_for_sync().and_then(|()| self.file.sync_all()).map_err(files::io("sync", &self.path))?;
-        files::rename(&self.path, data)
+        self.dir.store.rename(&self.path, data)
     }
 }
 
@@ -444,8 +442,8 @@ impl SnapshotWriter for Writer {
         let path = self.dir.file(meta.content, META);
         let data = self.dir.file(meta.content, DATA);
         self.finish(&data)?;
-        if let Err(error) = files::replace(&path, &record) {
-            if !path.exists() {
+        if let Err(error) = self.dir.store.replace(&path, &record) {
+            if !self.dir.store.is_file(&path) {
                 // Dropping this writer deletes the data file. If the disk is full, the next snapshot needs that space.
                 self.path = data;
             }
@@ -464,7 +462,7 @@ impl Drop for Writer {
         // data is missing.
         self.is_kept &= self.wait_for_sync().is_ok();
         if !self.is_kept
-            && let Err(error) = files::remove(&self.path)
+            && let Err(error) = self.dir.store.remove(&self.path)
         {
             tracing::warn!(%error, "failed to delete an incomplete snapshot");
         }

@@ -10,6 +10,8 @@ pub(super) struct FileSystem {
     /// Whether synced files and directories are known to survive a power loss.
     pub(super) has_durable_syncs: bool,
     pub(super) is_copy_on_write: bool,
+    /// The name, if the files usually disappear with a reboot or a container.
+    pub(super) ephemeral: Option<&'static str>,
 }
 
 #[cfg(unix)]
@@ -27,6 +29,7 @@ mod unix {
     pub(crate) fn file_system(dir: &Path) -> io::Result<FileSystem> {
         const TMPFS: u32 = 0x0102_1994;
         const RAMFS: u32 = 0x8584_58f6;
+        const OVERLAYFS: u32 = 0x794c_7630;
         const BTRFS: u32 = 0x9123_683e;
         const ZFS: u32 = 0x2fc1_2fc1;
         const BCACHEFS: u32 = 0xca45_1a4e;
@@ -34,6 +37,12 @@ mod unix {
         Ok(FileSystem {
             has_durable_syncs: !matches!(kind, TMPFS | RAMFS),
             is_copy_on_write: matches!(kind, BTRFS | ZFS | BCACHEFS),
+            ephemeral: match kind {
+                TMPFS => Some("tmpfs"),
+                RAMFS => Some("ramfs"),
+                OVERLAYFS => Some("overlayfs"),
+                _ => None,
+            },
         })
     }
 
@@ -45,13 +54,14 @@ mod unix {
             // Rust syncs with `F_FULLFSYNC`. FAT and UDF implement it too, but their renames are not crash-safe.
             has_durable_syncs: matches!(name, b"apfs" | b"hfs"),
             is_copy_on_write: matches!(name, b"apfs" | b"zfs"),
+            ephemeral: (name == b"tmpfs").then_some("tmpfs"),
         })
     }
 
     /// Promises nothing on other systems, where `fsync` may leave data in the drive's cache.
     #[cfg(not(any(target_os = "linux", target_vendor = "apple")))]
     pub(crate) fn file_system(dir: &Path) -> io::Result<FileSystem> {
-        dir.metadata().map(|_| FileSystem { has_durable_syncs: false, is_copy_on_write: false })
+        dir.metadata().map(|_| FileSystem { has_durable_syncs: false, is_copy_on_write: false, ephemeral: None })
     }
 
     pub(crate) fn space(path: &Path) -> io::Result<DiskSpace> {
@@ -92,7 +102,11 @@ mod windows {
         // A file server may report NTFS whatever it really uses.
         let is_remote = root.starts_with(r"\\?\UNC\");
         // Other file systems may acknowledge a directory sync without persisting anything.
-        Ok(FileSystem { has_durable_syncs: name == "NTFS" && !is_remote, is_copy_on_write: name == "ReFS" })
+        Ok(FileSystem {
+            has_durable_syncs: name == "NTFS" && !is_remote,
+            is_copy_on_write: name == "ReFS",
+            ephemeral: None,
+        })
     }
 
     pub(crate) fn space(path: &Path) -> io::Result<DiskSpace> {

@@ -5,7 +5,10 @@
 
 use std::{fs, io::Write, path::Path};
 
-use coracle::{internal::Salvage, storage::files};
+use coracle::{
+    internal::Salvage,
+    storage::files::{self, Access, Directory},
+};
 
 use crate::common::exit::{Failure, Outcome};
 
@@ -16,9 +19,12 @@ pub(crate) fn record(directory: &Path, failure: &Failure) {
     // Written in place, because even an empty file on a full disk must keep the node from starting.
     let path = directory.join(FILE);
     let text = failure.to_string();
-    let file = files::private_file().truncate(true).open(&path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
-    if let Err(error) = written.map_err(files::io("write", &path)).and_then(|()| files::sync_dir(directory)) {
+    let write = |open: Directory| {
+        let file = open.open_file(&path, Access::Truncate);
+        let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+        written.map_err(files::io("write", &path)).and_then(|()| open.sync_dir(directory))
+    };
+    if let Err(error) = Directory::reopen(directory).and_then(write) {
         tracing::warn!(%error, "failed to record the lost writes; do not restart this node with its data");
     }
 }

@@ -4,14 +4,16 @@
 //! stamp names the identity file that the record extends, so replacing that file atomically discards all records.
 
 use std::{
-    fs::OpenOptions,
     io::{ErrorKind, Write},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use coracle_core::{ClusterId, GroupId};
 
-use crate::{Result, StorageError, files};
+use crate::{
+    Result, StorageError,
+    files::{self, Access, Directory},
+};
 
 const NAME: &str = "clusters";
 /// Size of a record. It divides the size of a sector, so a power cut leaves each record complete or unwritten.
@@ -30,16 +32,16 @@ pub(super) struct Appender {
 
 impl Appender {
     /// Durably creates an empty file for up to `room` records.
-    pub(super) fn create(dir: &Path, stamp: u32, room: usize) -> Result<Appender> {
-        let path = dir.join(NAME);
-        files::replace(&path, b"")?;
+    pub(super) fn create(dir: &Directory, stamp: u32, room: usize) -> Result<Appender> {
+        let path = dir.path().join(NAME);
+        dir.replace(&path, b"")?;
         Ok(Appender { path, stamp, room })
     }
 
     /// Durably appends entries. Returns `false` if there is no room, or if a new identity has replaced the file.
-    pub(super) fn append(&mut self, entries: &[Entry]) -> Result<bool> {
+    pub(super) fn append(&mut self, dir: &Directory, entries: &[Entry]) -> Result<bool> {
         let Some(room) = self.room.checked_sub(entries.len()) else { return Ok(false) };
-        let mut file = match OpenOptions::new().append(true).open(&self.path) {
+        let mut file = match dir.open_file(&self.path, Access::Append) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             file => file.map_err(files::io("open", &self.path))?,
         };
@@ -51,29 +53,29 @@ impl Appender {
 }
 
 /// Reads the entries that extend the identity file with this stamp, the oldest first.
-pub(super) fn read(dir: &Path, stamp: u32) -> Result<Vec<Entry>> {
-    let path = dir.join(NAME);
-    let content = files::read(&path)?.unwrap_or_default();
+pub(super) fn read(dir: &Directory, stamp: u32) -> Result<Vec<Entry>> {
+    let path = dir.path().join(NAME);
+    let content = dir.read(&path)?.unwrap_or_default();
     parse(&content, stamp).map_err(|what| StorageError::damaged(path.display().to_string(), what))
 }
 
 /// Makes the file durable, if it exists.
-pub(super) fn sync(dir: &Path) -> Result<()> {
-    let path = dir.join(NAME);
-    match files::open_for_sync(&path) {
+pub(super) fn sync(dir: &Directory) -> Result<()> {
+    let path = dir.path().join(NAME);
+    match dir.open_file(&path, Access::Sync) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         file => file.and_then(|file| file.sync_data()).map_err(files::io("sync", &path)),
     }
 }
 
 /// Durably deletes the file, if it exists.
-pub(super) fn remove(dir: &Path) -> Result<()> {
-    let path = dir.join(NAME);
-    if !files::exists(&path)? {
+pub(super) fn remove(dir: &Directory) -> Result<()> {
+    let path = dir.path().join(NAME);
+    if !dir.exists(&path)? {
         return Ok(());
     }
-    files::remove(&path)?;
-    files::sync_dir(dir)
+    dir.remove(&path)?;
+    dir.sync_dir(dir.path())
 }
 
 pub(super) fn encode((group, cluster): Entry, stamp: u32) -> [u8; RECORD_BYTES] {

@@ -1,32 +1,27 @@
 //! The snapshot directories of all groups in a store.
 
-use std::{
-    collections::HashMap,
-    fs::{self, File},
-    io::ErrorKind,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::HashMap, fs::File, path::PathBuf, sync::Arc};
 
 use coracle_core::GroupId;
 use parking_lot::Mutex;
 
 use super::FileSnapshots;
-use crate::{Result, files};
+use crate::{Result, files::Directory};
 
 /// The snapshots of all groups, in `snapshots/<group>/`. A group's directory is created with its first snapshot.
 #[derive(Debug)]
 pub struct SnapshotDirs {
+    store: Directory,
     path: PathBuf,
     lock: Arc<File>,
     open: Mutex<HashMap<GroupId, Arc<FileSnapshots>>>,
 }
 
 impl SnapshotDirs {
-    /// Uses the snapshots of the store in the directory `store`. Its [lock](files::lock) is held until the last
+    /// Uses the snapshots of the store in the directory `store`. Its [lock](Directory::lock) is held until the last
     /// snapshot is written and closed.
-    pub fn new(store: &Path, lock: Arc<File>) -> SnapshotDirs {
-        SnapshotDirs { path: store.join("snapshots"), lock, open: Mutex::default() }
+    pub fn new(store: &Directory, lock: Arc<File>) -> SnapshotDirs {
+        SnapshotDirs { store: store.clone(), path: store.path().join("snapshots"), lock, open: Mutex::default() }
     }
 
     /// Returns a group's snapshots.
@@ -39,12 +34,17 @@ impl SnapshotDirs {
             return Ok(found.clone());
         }
         if open.is_empty() {
-            files::ensure_dir(&self.path)?;
+            self.store.ensure_dir(&self.path)?;
+            self.store.hold(&self.path)?;
         }
         let dir = self.path.join(group.to_string());
+        let store = self.store.clone();
         let lock = self.lock.clone();
-        let opened =
-            if files::exists(&dir)? { FileSnapshots::open_locked(dir, lock)? } else { FileSnapshots::empty(dir, lock) };
+        let opened = if store.exists(&dir)? {
+            FileSnapshots::open_in(store, dir, Some(lock))?
+        } else {
+            FileSnapshots::empty(store, dir, lock)
+        };
         Ok(open.entry(group).or_insert(Arc::new(opened)).clone())
     }
 
@@ -54,13 +54,9 @@ impl SnapshotDirs {
     /// Fails if a file cannot be deleted, or if the deletion cannot be synced.
     pub fn delete(&self, group: GroupId) -> Result<()> {
         self.open.lock().remove(&group);
-        let dir = self.path.join(group.to_string());
-        match files::retry_while_in_use(|| fs::remove_dir_all(&dir)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("delete", &dir)(error)),
-            // Sync even if the directory is already gone: its deletion may not be durable yet.
-            _ if files::exists(&self.path)? => files::sync_dir(&self.path),
-            _ => Ok(()),
-        }
+        self.store.remove_all(&self.path.join(group.to_string()))?;
+        // Sync even if the directory was already gone: its deletion may not be durable yet.
+        if self.store.exists(&self.path)? { self.store.sync_dir(&self.path) } else { Ok(()) }
     }
 }
 
@@ -72,14 +68,15 @@ mod tests {
     #[test]
     fn directory_exists_from_the_first_snapshot_until_the_deletion() {
         let store = tempfile::tempdir().unwrap();
-        let dirs = SnapshotDirs::new(store.path(), Arc::new(files::lock(store.path()).unwrap()));
+        let directory = Directory::open(store.path()).unwrap();
+        let dirs = SnapshotDirs::new(&directory, Arc::new(directory.lock().unwrap()));
         let (snapshots, dir) = (dirs.open(GroupId(7)).unwrap(), store.path().join("snapshots/7"));
         snapshots.keep_only(1).unwrap();
         snapshots.discard(1).unwrap();
         assert_eq!((snapshots.latest().unwrap(), snapshots.read(1, 0, 1).unwrap()), (None, None));
         assert!(snapshots.damaged().unwrap().is_empty() && !dir.exists());
         drop(snapshots.begin().unwrap());
-        fs::write(dir.join("0000000000000001.snapshot.damaged"), "set aside").unwrap();
+        std::fs::write(dir.join("0000000000000001.snapshot.damaged"), "set aside").unwrap();
         dirs.delete(GroupId(7)).unwrap();
         assert!(!dir.exists());
     }

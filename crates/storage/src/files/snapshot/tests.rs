@@ -1,4 +1,4 @@
-use std::time::SystemTime;
+use std::{fs, time::SystemTime};
 
 use coracle_core::{Index, Membership, NodeId, Term};
 
@@ -144,7 +144,7 @@ fn partly_discarded_snapshot_is_reported() {
     let store = FileSnapshots::open(dir.path().join("1")).unwrap();
     write_snapshot(&store, 1, 10);
     let meta = store.dir.file(1, META);
-    set_aside(&meta).unwrap();
+    set_aside(&Directory::by_name(Path::new("")), &meta).unwrap();
     let store = FileSnapshots::open(dir.path().join("1")).unwrap();
     assert_eq!(damaged_places(&store), [format!("{}.{DAMAGED}", meta.display())]);
 }
