@@ -47,6 +47,8 @@ class Container:
         steps += ["mount --rbind /dev root/dev", "mount -t proc proc root/proc"]
         steps += [f"mount --bind {shlex.quote(str(source))} root{target}" for target, source in self.mounts.items()]
         env = {"PATH": "/opt:/usr/bin:/bin", "HOSTNAME": self.names[0], **self.env}
+        # The volumes are temporary directories, which may be on tmpfs or an overlay.
+        env["CORACLE_ALLOW_WEAKER_DURABILITY"] = "true"
         enter = ["chroot", f"--userspec={USER}:{USER}", "root", "env", "-i", "--chdir=/var/lib/coracle"]
         steps.append(shlex.join(["exec", *enter, *(f"{name}={value}" for name, value in env.items()), *command]))
         # The PID namespace ends background processes together with the command.

@@ -31,9 +31,11 @@ nsenter --target 1 --net ip link set "veth$$" master bridge0 up
 ip link set lo up; ip link set eth0 up; ip address add "$address/24" dev eth0
 exec chroot . sh -c 'cd /root; echo up; exec sleep infinity'
 """
+# The machines' disks are on tmpfs, which the manual's are not, so the packaged command accepts that.
 PACKAGE = """
 mkdir -p /run/site /run/package/bin; cd /run/package
-ln -s /coracle bin/coracle; cp "$0/packaging/systemd/coracle.service" .; tar --create --file ../site/coracle.deb .
+printf '#!/bin/bash\\nCORACLE_ALLOW_WEAKER_DURABILITY=true exec -a coracle /coracle "$@"\\n' > bin/coracle; chmod +x bin/coracle
+cp "$0/packaging/systemd/coracle.service" .; tar --create --file ../site/coracle.deb .
 """
 # Keeps exported variables and functions from one script to the next, as in an operator's terminal.
 SESSION = "[ ! -e ~/.session ] || . ~/.session; trap '{ export -p; declare -f; } > ~/.session' EXIT\n"

@@ -1,5 +1,7 @@
 //! Builder errors.
 
+use std::path::PathBuf;
+
 use coracle_node::{Configuration, StartError, StopReason};
 use coracle_storage::StorageError;
 use coracle_transport::AddressError;
@@ -56,6 +58,17 @@ pub enum BuildError {
         address: String,
         /// The host names in the certificate.
         names: Vec<String>,
+    },
+    /// The node has a non-loopback address, and its data would not outlast a reboot or its container.
+    #[error(
+        "{} is on {file_system}, where the data is lost with a reboot or the container; mount a volume there, or accept the loss with StoreOptions::allow_weaker_durability or --allow-weaker-durability",
+        path.display()
+    )]
+    EphemeralStorage {
+        /// The data directory, or a part of it.
+        path: PathBuf,
+        /// `tmpfs`, `ramfs` or `overlayfs`.
+        file_system: &'static str,
     },
     /// Several options are invalid.
     #[error("{}", join(.0))]

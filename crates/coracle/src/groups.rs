@@ -221,6 +221,7 @@ impl GroupsBuilder {
             problems.check(process.transport_options.check_certificate(&options.addresses));
         }
         problems.finish()?;
+        crate::ephemeral::check(process.store.as_ref(), url.as_ref(), &options.addresses, &process.store_options)?;
         // Leave half the cores to storage and to the application.
         let threads = (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, 4);
         let runtime = process.runtime.map_or_else(|| runtime::start(threads), Ok)?;

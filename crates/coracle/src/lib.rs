@@ -82,6 +82,7 @@ mod combined;
 mod compare;
 mod compat;
 mod diagnosis;
+mod ephemeral;
 mod error;
 mod groups;
 mod incomplete_restore;
@@ -181,6 +182,7 @@ pub mod internal {
         combined::StoreState,
         compare::is_store_comparing,
         diagnosis::certificate_problem,
+        ephemeral::check_lasting,
         recovery::internal::*,
         typed::gateway::{Author, CheckedCommand, CheckedQuery, Gateway, ResponseMemory},
     };

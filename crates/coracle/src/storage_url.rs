@@ -9,7 +9,7 @@ use std::{
 use coracle_storage::{StorageError, files::identity};
 
 /// Data directory for nodes without a storage URL.
-const DEFAULT_DIRECTORY: &str = "./coracle-data";
+pub(crate) const DEFAULT_DIRECTORY: &str = "./coracle-data";
 /// Environment variable that names the home directory.
 const HOME: &str = if cfg!(windows) { "USERPROFILE" } else { "HOME" };
 

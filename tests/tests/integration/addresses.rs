@@ -164,7 +164,7 @@ fn node_waits_until_its_own_name_resolves_and_is_reachable_with_debians_address(
     let mut node = Node::new("n1", folder.path());
     node.set_host("own-name.test");
     // The address is not that of a loopback interface, as far as the node can tell.
-    node.extra = vec!["--insecure".to_owned()];
+    node.extra = vec!["--insecure".to_owned(), "--allow-weaker-durability".to_owned()];
     let script = node.data.with_extension("sh");
     create_script(&script, &command);
     node.program = Some(script);

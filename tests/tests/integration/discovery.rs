@@ -51,7 +51,12 @@ impl Bridge {
         let mut node = Node::new(&format!("{cluster}-{number}"), folder);
         node.set_host(&ip);
         node.cluster = Some(cluster.to_owned());
-        node.extra = ["--insecure", "--discover"].iter().chain(options).map(|&option| option.to_owned()).collect();
+        // The temporary directory may be on tmpfs or an overlay.
+        node.extra = ["--insecure", "--allow-weaker-durability", "--discover"]
+            .iter()
+            .chain(options)
+            .map(|&option| option.to_owned())
+            .collect();
         let path = node.data.with_extension("sh");
         create_script(&path, &command);
         node.program = Some(path);

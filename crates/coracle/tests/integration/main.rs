@@ -37,4 +37,5 @@ mod typed;
 mod udp;
 mod updates;
 mod verify;
+mod volumes;
 mod without_sled;

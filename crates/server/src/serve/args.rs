@@ -80,7 +80,8 @@ pub(crate) struct ServeArgs {
     /// is new
     #[arg(long, value_name = "URL")]
     pub(crate) storage: Option<StorageUrl>,
-    /// Accept a Redis server whose settings can lose acknowledged writes
+    /// Accept storage that can lose acknowledged writes: a Redis server with weak settings, or, with a non-loopback
+    /// address, a directory on tmpfs or in a container's own layer
     #[arg(long)]
     pub(crate) allow_weaker_durability: bool,
     /// Memory for the page cache and write buffers of file: storage, such as 2GiB. Allocated on demand. Default: 1/8 of

@@ -39,8 +39,12 @@ impl Served {
     pub(crate) fn logging_to(log: Stdio, args: &[&str]) -> Served {
         let base =
             ["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--exit-with-stdin", "--log-level", "warn"];
-        let mut command = coracle(&[&base[..], args].concat());
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+        Served::spawn(coracle(&[&base[..], args].concat()).stderr(log))
+    }
+
+    /// Runs a whole `coracle serve` command, and waits until the node is ready.
+    pub(crate) fn spawn(command: &mut Command) -> Served {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut ready = String::new();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
         let from_json =

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
-use clap::Args;
+use clap::{Args, builder::FalseyValueParser};
 use coracle::{
     RecoveryError, StoppedNode, StorageUrl,
     core::{GroupId, NodeRecord},
-    internal::{damaged_files, open_node},
+    internal::{check_lasting, damaged_files, open_node},
     level::machine::BackupSummary,
     storage::{StorageError, files::identity},
     transport::Address,
@@ -24,7 +24,8 @@ use crate::common::{
 };
 
 const DOCTOR_HELP: &str = "\
-Reads all of a stopped node's data. If it finds a problem, it prints the commands that fix it and exits with code 65.
+Reads all of a stopped node's data. If it finds a problem, it prints the commands that fix it and exits with code 65,
+or with 78 if the data is intact but `coracle serve` would refuse its file system.
 
 Examples:
   coracle doctor /var/lib/coracle/coracle-data
@@ -36,6 +37,9 @@ pub(crate) struct DoctorArgs {
     /// The node's data directory, or its storage URL
     #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
     pub(crate) directory: PathBuf,
+    /// Accept storage that can lose acknowledged writes, like the option of `coracle serve`
+    #[arg(long, env = "CORACLE_ALLOW_WEAKER_DURABILITY", value_parser = FalseyValueParser::new())]
+    allow_weaker_durability: bool,
 }
 
 /// The group that a standalone node uses.
@@ -63,13 +67,13 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let given = &args.directory;
     let text = given.to_str().filter(|text| text.contains(':') && !given.exists());
     match text.map(str::parse::<StorageUrl>) {
-        Some(Ok(StorageUrl::File { path, .. } | StorageUrl::Sled { path })) => check_directory(cluster, &path),
+        Some(Ok(StorageUrl::File { path, .. } | StorageUrl::Sled { path })) => check_directory(cluster, args, &path),
         Some(Ok(url)) => check_server(cluster, &url),
         // The text may contain a password, which this error omits.
         Some(Err(error)) if text.is_some_and(|text| text.contains("://")) => {
             Err(Failure::new(Code::Usage, error.to_string()))
         }
-        _ => check_directory(cluster, given),
+        _ => check_directory(cluster, args, given),
     }
 }
 
@@ -80,10 +84,10 @@ fn check_server(cluster: &ClusterArgs, url: &StorageUrl) -> Outcome {
     let mut node = node.accept_data_loss();
     let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())));
     let problems = problems(&Known { node: &node, url, path: None }, data.as_ref().err())?;
-    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), None, &problems)
+    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), None, &problems, Code::Damaged)
 }
 
-fn check_directory(cluster: &ClusterArgs, path: &Path) -> Outcome {
+fn check_directory(cluster: &ClusterArgs, args: &DoctorArgs, path: &Path) -> Outcome {
     let url = StorageUrl::of_directory(path).map_err(|error| with_steps(RecoveryError::from(error).into(), path));
     let url = url.map_err(|failure| salvage::suggest(failure, Some(path)))?;
     // This comes first, because opening the data replaces some damaged files.
@@ -126,7 +130,17 @@ fn check_directory(cluster: &ClusterArgs, path: &Path) -> Outcome {
             "The directory is read-only. Remount it, or copy it to a healthy disk, before you follow these steps.",
         );
     }
-    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), free, &problems)
+    let code = if problems.is_empty() { Code::Configuration } else { Code::Damaged };
+    if let (false, Err(error)) = (args.allow_weaker_durability, check_lasting(path, &known.addresses())) {
+        let step =
+            "Copy the directory to a volume. If the data may be lost, start the node with its usual options and:";
+        problems.push(Problem {
+            text: error.to_string(),
+            step,
+            commands: vec![known.start(" --allow-weaker-durability")],
+        });
+    }
+    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), free, &problems, code)
 }
 
 fn report(
@@ -135,9 +149,10 @@ fn report(
     data: Option<BackupSummary>,
     free: Option<u64>,
     problems: &[Problem],
+    code: Code,
 ) -> Outcome {
     out::result(cluster, json(node, data.as_ref(), free, problems), text(node, data.as_ref(), free, problems))?;
-    if problems.is_empty() { Ok(()) } else { Err(Failure::silent(Code::Damaged)) }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
 /// Adds the next steps to the failure to open a node's data.
@@ -177,6 +192,12 @@ impl Known<'_> {
     fn others(&self) -> Vec<&str> {
         let others = self.members().iter().filter(|member| member.id != self.node.identity().node);
         others.filter_map(|member| member.addresses.first()).map(String::as_str).collect()
+    }
+
+    /// Returns the node's own peer addresses.
+    fn addresses(&self) -> Vec<Address> {
+        let own = self.members().iter().filter(|member| member.id == self.node.identity().node);
+        own.flat_map(|own| &own.addresses).filter_map(|address| address.parse().ok()).collect()
     }
 
     /// Returns a command that starts the node.
