@@ -62,7 +62,7 @@ impl Engine {
     fn open_with(directory: Directory, options: &SledOptions, lock: File, sync_file: SyncFile) -> Result<Engine> {
         let path = &directory.path().to_owned();
         let place = path.display().to_string();
-        // sled takes only a path. It needs the path only while it opens, because no page is large enough for a blob file.
+        // sled takes only a path, and uses it only while it opens: no page is large enough for a blob file.
         directory.check_in_place()?;
         let db = open_database(path, options)?;
         directory.check_in_place()?;
