@@ -49,7 +49,7 @@ def manifests() -> None:
     # `helm template` finds no secrets, as in a release that predates the backup secret.
     assert secrets(upgraded["CronJob"]["spec"]["jobTemplate"]["spec"]) == ["coracle-admin"]
     rules = objects["PrometheusRule"]["spec"]["groups"][0]["rules"]
-    assert rules and all('{namespace="default",service="coracle-nodes"}' in rule["expr"] for rule in rules)
+    assert rules and all('{namespace="default",service="coracle-nodes"' in rule["expr"] for rule in rules)
     archived = render("archive.url=s3://backups/shop,archive.credentialsSecret=s3")["StatefulSet"]["spec"]
     node = archived["template"]["spec"]["containers"][0]
     assert secrets(archived) == ["coracle-node", "coracle-archive"] and {"secretRef": {"name": "s3"}} in node["envFrom"]

@@ -141,6 +141,7 @@ impl Builder {
             problems.check(process.transport_options.check_certificate(&options.addresses));
         }
         problems.finish()?;
+        crate::ephemeral::check(process.store.as_ref(), url.as_ref(), &options.addresses, &process.store_options)?;
         let runtime = process.runtime.map_or_else(|| runtime::start(1), Ok)?;
         let transport = match process.transport {
             Some(transport) => transport,

@@ -217,8 +217,8 @@ pub enum Withdrawal {
         /// The leader.
         leader: NodeId,
     },
-    /// The store's files were deleted or moved, so its data may exist only as long as this process.
-    #[error("the data directory was deleted or moved")]
+    /// The store's files were deleted, moved or covered, so its data may exist only as long as this process.
+    #[error("the data directory was deleted or moved, or a volume was mounted over it")]
     StorageLost,
 }
 

@@ -3,6 +3,7 @@
 
 mod access;
 mod addresses;
+mod alerts;
 mod archive;
 mod arguments;
 mod backup;

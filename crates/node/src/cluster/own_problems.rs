@@ -128,7 +128,7 @@ impl SharedNodeState {
 pub(crate) fn withdrawn(reason: Withdrawal) -> Problem {
     let advice = match reason {
         Withdrawal::StorageLost => {
-            "Its data will be gone once it stops, unless the directory is moved back, so back it up first"
+            "Its data will be gone once it stops, unless the directory is moved back or uncovered, so back it up first"
         }
         _ => "It may have writes that the others lack, so back up both sides before you replace it",
     };

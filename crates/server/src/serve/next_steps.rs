@@ -33,6 +33,10 @@ pub(super) fn after_start(error: &BuildError, args: &ServeArgs) -> Steps {
         BuildError::Start(StartError::Refused(refusal)) => not_bootstrapped(refusal, args),
         BuildError::Start(StartError::NotTakenIn(refusal)) => not_accepted(refusal, args),
         BuildError::Start(StartError::Configuration(problem)) => configuration(problem, args),
+        BuildError::EphemeralStorage { .. } => (
+            "Mount a volume, and copy any existing data to it. If the data may be lost:".to_owned(),
+            vec![with_switch(args, "allow-weaker-durability")],
+        ),
         #[cfg(feature = "tls")]
         BuildError::NoCertificates { address } | BuildError::CertificateForOthers { address, .. } => {
             certificate(address, args)

@@ -17,6 +17,8 @@ mod privacy;
 mod scripts;
 mod terminal;
 mod user_keys;
+#[cfg(target_os = "linux")]
+mod volumes;
 
 #[cfg(not(target_os = "linux"))]
 #[test]

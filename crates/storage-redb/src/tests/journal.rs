@@ -24,7 +24,9 @@ struct Store {
 impl Store {
     fn open(directory: &Path) -> Store {
         let path = directory.join("state");
-        let database = Database::open(Arc::new(FileSystem), &path, 1 << 20, Mode::Checksums).unwrap();
+        let database =
+            Database::open(Arc::new(FileSystem(crate::directory_of(&path).unwrap())), &path, 1 << 20, Mode::Checksums)
+                .unwrap();
         let pacing = Pacing { freeze_bytes: 4000, merge_rows: 4, ..Pacing::default() };
         let engine = Arc::new(Engine::with_database(database, path, (RedbOptions::default(), pacing)).unwrap());
         let group = engine.group(GROUP).unwrap();

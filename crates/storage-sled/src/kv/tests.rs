@@ -12,7 +12,7 @@ fn open() -> (FaultyEngine, SledKv) {
 }
 
 fn open_on(faulty: &FaultyEngine) -> SledKv {
-    let identity = SledIdentity::new(faulty.engine.clone(), faulty.engine.place().into());
+    let identity = SledIdentity::new(faulty.engine.clone());
     SledKv::open(faulty.engine.clone(), Arc::new(identity), GroupId(1)).unwrap()
 }
 
