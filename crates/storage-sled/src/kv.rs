@@ -1,5 +1,6 @@
 //! Key-value data, with one tree for each group.
 
+pub(crate) mod backward;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod keys;
@@ -15,6 +16,7 @@ use parking_lot::{RwLock, RwLockWriteGuard};
 use sled::{Batch, IVec};
 
 use self::{
+    backward::Landmarks,
     pending::Pending,
     rows::{Row, State},
 };
@@ -48,6 +50,7 @@ pub(crate) fn delete(engine: &Engine, group: GroupId) -> Result<()> {
 pub(crate) struct SledKv {
     tree: sled::Tree,
     place: String,
+    landmarks: Landmarks,
     /// Write-locked while the tree changes, so that a reader never sees a partial value.
     memory: RwLock<Memory>,
     identity: Arc<SledIdentity>,
@@ -67,6 +70,12 @@ struct Memory {
     next_value: u64,
 }
 
+/// Where a scan found a key's value.
+enum Found<'a> {
+    Pending(&'a Bytes),
+    Row(IVec),
+}
+
 impl SledKv {
     pub(crate) fn open(engine: Arc<Engine>, identity: Arc<SledIdentity>, group: GroupId) -> Result<SledKv> {
         let tree = engine.tree(&format!("{TREE}{group}"))?;
@@ -75,10 +84,11 @@ impl SledKv {
             Some(bytes) => codec::open(rows::STATE, &bytes).map_err(|what| StorageError::damaged(&*place, what))?,
             None => State::default(),
         };
-        let last_value = engine.read("read the data", || tree.get_lt(rows::VALUES_END))?;
-        let next_value = last_value.and_then(|(key, _)| rows::value_of_part(&key)).map_or(0, |id| id + 1);
+        let last_value =
+            engine.read("read the data", || backward::last_key(&tree, rows::VALUES_START, rows::VALUES_END))?;
+        let next_value = last_value.and_then(|key| rows::value_of_part(&key)).map_or(0, |id| id + 1);
         let memory = Memory { state, pending: Pending::default(), is_dirty: false, next_value };
-        Ok(SledKv { engine, identity, tree, place, memory: RwLock::new(memory) })
+        Ok(SledKv { engine, identity, tree, place, landmarks: Landmarks::default(), memory: RwLock::new(memory) })
     }
 
     /// Drops the changes that are not in the tree yet, so that they are never written.
@@ -151,6 +161,36 @@ impl SledKv {
             value.extend_from_slice(&row);
         }
         Ok(value.into())
+    }
+
+    /// Calls `each` with the keys in a range until it returns `false`.
+    fn merge(&self, range: &ScanRange, mut each: impl FnMut(&Bytes, Found<'_>) -> Result<bool>) -> Result<()> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let memory = self.memory.read();
+        let mut stored = self.rows(range).peekable();
+        let mut changed = memory.pending.range(range).peekable();
+        loop {
+            // Take the row or change with the next key. If both have that key, the change replaces the row.
+            let order = match (stored.peek(), changed.peek()) {
+                (None, None) => return Ok(()),
+                (Some(Ok((stored, _))), Some((changed, _))) if range.reverse => stored.cmp(changed).reverse(),
+                (Some(Ok((stored, _))), Some((changed, _))) => stored.cmp(changed),
+                (Some(_), _) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+            };
+            let row = if order.is_le() { stored.next().transpose()? } else { None };
+            let change = if order.is_ge() { changed.next() } else { None };
+            let continues = match (change, row) {
+                (Some((key, Some(value))), _) => each(key, Found::Pending(value))?,
+                (None, Some((key, row))) => each(&key, Found::Row(row))?,
+                _ => true,
+            };
+            if !continues {
+                return Ok(());
+            }
+        }
     }
 
     fn put(next_value: &mut u64, key: &[u8], row_key: Vec<u8>, value: &[u8], changes: &mut Batch) {
@@ -257,37 +297,27 @@ impl KvStore for SledKv {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        if range.is_empty() {
-            return Ok(Page::new());
-        }
-        let memory = self.memory.read();
-        let mut stored = self.rows(range).peekable();
-        let mut changed = memory.pending.range(range).peekable();
         let mut page = Page::new();
         let mut bytes = 0;
-        loop {
-            // Take the row or change with the next key. If both have that key, the change replaces the row.
-            let order = match (stored.peek(), changed.peek()) {
-                (None, None) => return Ok(page),
-                (Some(Ok((stored, _))), Some((changed, _))) if range.reverse => stored.cmp(changed).reverse(),
-                (Some(Ok((stored, _))), Some((changed, _))) => stored.cmp(changed),
-                (Some(_), _) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
+        self.merge(range, |key, found| {
+            let value = match found {
+                Found::Pending(value) => value.clone(),
+                Found::Row(row) => self.value(key, &row)?,
             };
-            let row = if order.is_le() { stored.next().transpose()? } else { None };
-            let change = if order.is_ge() { changed.next() } else { None };
-            let found = match (change, row) {
-                (Some((key, value)), _) => value.clone().map(|value| (key.clone(), value)),
-                (None, Some((key, row))) => Some((key.clone(), self.value(&key, &row)?)),
-                (None, None) => None,
-            };
-            let Some((key, value)) = found else { continue };
             bytes += key.len() + value.len();
-            page.push((key, value));
-            if page.len() >= count_max || bytes >= bytes_max {
-                return Ok(page);
-            }
-        }
+            page.push((key.clone(), value));
+            Ok(page.len() < count_max && bytes < bytes_max)
+        })?;
+        Ok(page)
+    }
+
+    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        let mut count = 0;
+        self.merge(range, |key, _| {
+            visit(key);
+            count += 1;
+            Ok(count < count_max)
+        })
     }
 
     fn flush(&self) -> Result<Index> {

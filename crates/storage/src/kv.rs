@@ -108,6 +108,16 @@ pub trait Prefetch: Send + Sync {
     fn prefetch(&self, keys: &[Bytes]) -> Result<()>;
 }
 
+/// A [capability](KvStore::capabilities) of a store that can count keys without visiting them. Writes wait while a large
+/// range delete counts its keys. A wrapper that changes keys or delays writes must not forward it.
+pub trait CountKeys: Send + Sync {
+    /// Returns the number of keys that [`KvStore::scan`] would find in the range.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn count_keys(&self, range: &ScanRange) -> Result<u64>;
+}
+
 /// A node's key-value data, stored separately from its log. Each group has its own [`KvStore`].
 pub trait KvEngine: Send + Sync {
     /// Opens a group's data. Opening a group twice returns the same data.

@@ -96,8 +96,8 @@ pub use in_memory::{EntryContext, InMemory, Machine};
 pub use incoming::{IncomingData, SnapshotReceiver};
 pub use interceptor::{Intercepted, Interceptor};
 pub use kv::{
-    FlushJob, KV_COMPATIBLE_KEY_BYTES_MAX, KV_KEY_BYTES_MAX, KV_VALUE_BYTES_MAX, KvBatch, KvEngine, KvOp, KvStore,
-    MakeValue, Page, Prefetch, ScanRange, ValueStart, VisitRow, VisitStart,
+    CountKeys, FlushJob, KV_COMPATIBLE_KEY_BYTES_MAX, KV_KEY_BYTES_MAX, KV_VALUE_BYTES_MAX, KvBatch, KvEngine, KvOp,
+    KvStore, MakeValue, Page, Prefetch, ScanRange, ValueStart, VisitRow, VisitStart,
 };
 pub use log::{LogBatch, LogStore, RecoveredLog};
 pub use machine::{Applied, Queried, QueryJob, Rebuild, SnapshotReader, SnapshotSource, StateMachine};

@@ -2,6 +2,7 @@
 
 use std::{
     os::unix::net::UnixDatagram,
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -78,4 +79,31 @@ fn leader_moves_to_the_node_with_a_priority_and_all_nodes_report_their_timing() 
     });
     let table = cluster.cli(&["status"]).expect(0).stdout;
     assert!(table.contains(": sync ") && table.contains(": round trip "), "{table}");
+}
+
+/// Version 0.1.4 stops at every start on the fixture's directory, when it applies a reverse clear. It received one
+/// `MSET` for each series below, `coracle snapshot`, and `coracle clear --prefix series/ --reverse --limit 2000`, and
+/// was then restarted three times.
+#[tokio::test]
+async fn sled_node_that_is_stuck_on_a_reverse_read_starts_with_all_its_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/0.1.4/sled-stuck.tar.gz");
+    assert!(Command::new("tar").args(["-xzf", archive, "-C"]).arg(folder.path()).status().unwrap().success());
+    let cluster = Cluster::configured(1, &[], |nodes| {
+        nodes[0].peers.clear();
+        nodes[0].storage = Some(format!("sled:{}", folder.path().join("data").display()));
+    });
+    let mut expected = Vec::new();
+    for series in 0..30 {
+        for number in -60 - series..30 {
+            let key = [format!("series/{series:02}/").as_bytes(), &(number ^ i64::MIN).to_be_bytes()].concat();
+            expected.push((key.into(), format!("{series}:{number}").into()));
+        }
+    }
+    expected.truncate(expected.len() - 2000);
+    let db = cluster.level();
+    assert!(db.prefix("series/").collect_all().await.unwrap() == expected);
+    expected.reverse();
+    assert!(db.prefix("series/").reverse().collect_all().await.unwrap() == expected);
+    db.put("after", "1").await.unwrap();
 }

@@ -49,8 +49,9 @@ impl Store {
     }
 }
 
+/// Returns a signed number's key, with a long run of 0xff below 200 and of 0 from there on.
 fn key(number: u16) -> Bytes {
-    format!("{number:04}").into()
+    Bytes::copy_from_slice(&((i64::from(number) - 200) ^ i64::MIN).to_be_bytes())
 }
 
 #[derive(Clone, Debug)]

@@ -17,7 +17,11 @@ use bytes::Bytes;
 use coracle_storage::{KV_COMPATIBLE_KEY_BYTES_MAX, Result, ScanRange, files::codec};
 use sled::IVec;
 
-use super::{SledKv, rows};
+use super::{
+    SledKv,
+    backward::{Backward, successor},
+    rows,
+};
 
 /// Maximum chunk size. sled's index pages hold up to 256 keys, and must stay below a quarter segment.
 pub(super) const CHUNK_BYTES: usize = KV_COMPATIBLE_KEY_BYTES_MAX;
@@ -51,14 +55,15 @@ impl Branch {
         }
     }
 
-    /// Translates a scan bound for this branch, whose keys begin with `prefix`. Returns `None` if the bound lies
-    /// outside of the branch.
-    fn bound(self, prefix: &[u8], bound: &Bound<Bytes>) -> Option<Bound<Vec<u8>>> {
+    /// Translates a scan bound to an inclusive start or an exclusive end in this branch, whose keys begin with `prefix`.
+    /// Returns `None` if the bound lies outside of the branch.
+    fn bound(self, prefix: &[u8], bound: &Bound<Bytes>, is_end: bool) -> Option<Vec<u8>> {
         let (Bound::Included(key) | Bound::Excluded(key)) = bound else { return None };
         let rest = key.strip_prefix(prefix)?;
         let row_key = self.row_key(rest);
         // A link also leads to keys on the wanted side of the bound.
-        Some(if rest.len() > CHUNK_BYTES { Bound::Included(row_key) } else { bound.as_ref().map(|_| row_key) })
+        let is_included = rest.len() > CHUNK_BYTES || matches!(bound, Bound::Included(_));
+        Some(if is_included == is_end { successor(&row_key) } else { row_key })
     }
 }
 
@@ -77,12 +82,17 @@ struct Path<'a> {
 }
 
 /// A scan's position in one branch.
-struct Cursor {
+struct Cursor<'a> {
     /// The chunks that lead to the branch.
     prefix: Vec<u8>,
     /// Offset of the chunk in the branch's row keys.
     chunk_at: usize,
-    rows: sled::Iter,
+    rows: Direction<'a>,
+}
+
+enum Direction<'a> {
+    Forward(Box<sled::Iter>),
+    Backward(Backward<'a>),
 }
 
 impl SledKv {
@@ -125,9 +135,12 @@ impl SledKv {
         std::iter::from_fn(move || self.next_row(&mut cursors, range).transpose())
     }
 
-    fn next_row(&self, cursors: &mut Vec<Cursor>, range: &ScanRange) -> Result<Option<(Bytes, IVec)>> {
+    fn next_row<'a>(&'a self, cursors: &mut Vec<Cursor<'a>>, range: &ScanRange) -> Result<Option<(Bytes, IVec)>> {
         while let Some(cursor) = cursors.last_mut() {
-            let next = || if range.reverse { cursor.rows.next_back() } else { cursor.rows.next() }.transpose();
+            let next = || match &mut cursor.rows {
+                Direction::Forward(rows) => rows.next().transpose(),
+                Direction::Backward(rows) => rows.next(),
+            };
             let Some((row_key, row)) = self.engine.read("read the data", next)? else {
                 cursors.pop();
                 continue;
@@ -143,12 +156,17 @@ impl SledKv {
         Ok(None)
     }
 
-    fn cursor(&self, branch: Branch, prefix: Vec<u8>, range: &ScanRange) -> Cursor {
+    fn cursor(&self, branch: Branch, prefix: Vec<u8>, range: &ScanRange) -> Cursor<'_> {
         let start = branch.start();
         let chunk_at = start.len();
-        let from = branch.bound(&prefix, &range.from).unwrap_or(Bound::Included(start));
-        let to = branch.bound(&prefix, &range.to).unwrap_or_else(|| Bound::Excluded(branch.end()));
-        Cursor { prefix, chunk_at, rows: self.tree.range::<Vec<u8>, _>((from, to)) }
+        let from = branch.bound(&prefix, &range.from, false).unwrap_or(start);
+        let to = branch.bound(&prefix, &range.to, true).unwrap_or_else(|| branch.end());
+        let rows = if range.reverse {
+            Direction::Backward(Backward::new(&self.tree, &self.landmarks, from, to))
+        } else {
+            Direction::Forward(Box::new(self.tree.range(from..to)))
+        };
+        Cursor { prefix, chunk_at, rows }
     }
 
     fn path<'a>(&self, key: &'a [u8]) -> Result<Path<'a>> {

@@ -20,6 +20,7 @@ pub(super) const STATE: &[u8] = &[0];
 pub(super) const DATA_START: &[u8] = &[1];
 const KEYS_START: &[u8] = &[1];
 pub(super) const KEYS_END: &[u8] = &[2];
+pub(super) const VALUES_START: &[u8] = &[VALUES];
 pub(super) const VALUES_END: &[u8] = &[3];
 pub(super) const BRANCHES_START: &[u8] = &[3];
 const VALUES: u8 = 2;

@@ -74,6 +74,17 @@ fn damaged_rows_are_errors() {
 }
 
 #[test]
+fn key_scan_reads_no_values() {
+    let (_faulty, kv) = open();
+    kv.write(vec![put("a", vec![1; 30_000])], Index(1)).unwrap();
+    kv.flush().unwrap();
+    kv.tree.remove(rows::part_key(0, 1)).unwrap();
+    let mut keys = Vec::new();
+    kv.visit_keys(&ScanRange::all(), 9, &mut |key| keys.push(key.to_vec())).unwrap();
+    assert_eq!(keys, [b"a"]);
+}
+
+#[test]
 fn oversized_batch_changes_nothing() {
     let (_faulty, kv) = open();
     let long = KvOp::Put(vec![1; 1 << 20].into(), "x".into());

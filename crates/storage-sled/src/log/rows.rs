@@ -10,7 +10,7 @@ use coracle_core::{DecodeError, EntryBatch, Index, decode_runs, encode_runs, enc
 use coracle_storage::{Result, StorageError};
 use sled::{Batch, IVec};
 
-use crate::{ROW_BYTES_MAX, engine::Engine};
+use crate::{ROW_BYTES_MAX, engine::Engine, kv::backward};
 
 const PREFIX: u8 = b'e';
 const KEY_BYTES: usize = 1 + 8 + 4;
@@ -94,11 +94,10 @@ pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<EntryBatch> {
 
 /// Returns the first index in the block that contains `index`, or in the preceding block if that block is missing.
 pub(super) fn block_start(engine: &Engine, tree: &sled::Tree, index: Index) -> Result<Option<Index>> {
-    let found = engine.read("read the log", || tree.get_lt(key(index.next(), 0)))?;
-    match found {
-        Some((found, _)) if is_row(&found) => Ok(Some(parse(engine, &found)?.0)),
-        _ => Ok(None),
-    }
+    // Without a row number, the end's prefixes lead straight to the nearest blocks.
+    let end = &block_key(index.next())[..1 + 8];
+    let found = engine.read("read the log", || backward::last_key(tree, &[PREFIX], end))?;
+    found.map(|key| Ok(parse(engine, &key)?.0)).transpose()
 }
 
 fn parse(engine: &Engine, key: &[u8]) -> Result<(Index, u32)> {
@@ -159,6 +158,23 @@ mod tests {
     #[test]
     fn key_bytes_never_change() {
         assert_eq!(key(Index(0x0102), 3), [b'e', 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]);
+    }
+
+    #[test]
+    fn blocks_are_found_after_an_index_that_ends_in_ones() {
+        let faulty = crate::engine::tests::FaultyEngine::new();
+        let tree = faulty.engine.tree("log").unwrap();
+        // The blocks differ in length, so that some page begins exactly at a multiple of 2^32.
+        let firsts = || (1..20).map(|number| (Index((number << 32) - 1), 30 + number as u32));
+        for (first, rows) in firsts() {
+            (0..rows).for_each(|row| drop(tree.insert(key(first, row), &[]).unwrap()));
+            tree.insert(key(first.next(), 0), &[]).unwrap();
+        }
+        assert_eq!(block_start(&faulty.engine, &tree, Index(7)).unwrap(), None);
+        for (first, _) in firsts() {
+            assert_eq!(block_start(&faulty.engine, &tree, first).unwrap(), Some(first));
+            assert_eq!(block_start(&faulty.engine, &tree, Index(first.0 + 9)).unwrap(), Some(first.next()));
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Checks of key-value data.
 
 pub(super) mod largest;
+mod numbers;
 
 use std::{collections::BTreeMap, fmt::Display, ops::Bound, sync::Arc};
 
@@ -10,7 +11,7 @@ use coracle_core::Index;
 use super::{
     GROUP, OTHER, Subject, brief, check_eq, check_invalid, check_list, check_value, describe, pattern, reopened,
 };
-use crate::{KvBatch, KvOp, KvStore, Page, ScanRange, StorageError, ValueStart};
+use crate::{CountKeys, KvBatch, KvOp, KvStore, Page, ScanRange, StorageError, ValueStart};
 
 pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     new_store_has_no_keys(factory());
@@ -20,6 +21,8 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     staged_put_is_visible_and_precedes_its_batch(factory());
     scans_respect_bounds_in_both_directions(factory());
     reads_see_changes_after_a_flush(factory());
+    numbers::scans_cross_zero_in_both_directions(factory());
+    numbers::generated_scans_match_a_map(factory());
     scans_respect_count_and_byte_limits(factory());
     values_of_all_sizes_survive_reopen(factory());
     value_starts_match_whole_values(factory());
@@ -78,6 +81,18 @@ impl Data {
     fn check_scan(&self, range: &ScanRange, expected: impl Iterator<Item = (Bytes, Bytes)>) {
         let found = self.scan(range, usize::MAX, usize::MAX);
         check_page(format_args!("KvStore::scan of {}", brief(range)), &found, &expected.collect::<Page>());
+    }
+
+    /// Checks a visit of the first keys, which may end early.
+    #[track_caller]
+    fn check_first_keys(&self, range: &ScanRange, expected: impl Iterator<Item = (Bytes, Bytes)>) {
+        const COUNT_MAX: usize = 5;
+        let mut found = Vec::new();
+        let mut visit = |key: &[u8]| found.push(Bytes::copy_from_slice(key));
+        self.0.visit_keys(range, COUNT_MAX, &mut visit).expect("KvStore::visit_keys failed");
+        let expected: Vec<Bytes> = expected.take(found.len().clamp(1, COUNT_MAX)).map(|(key, _)| key).collect();
+        let call = format!("KvStore::visit_keys of {}", brief(range));
+        check_list(call, &found, &expected, |key| describe(Some(key)));
     }
 
     /// Checks all keys and values.
@@ -282,7 +297,8 @@ fn check_ranges(data: &Data, rows: &Rows) {
     }
 }
 
-fn check_range(data: &Data, rows: &Rows, from: &Bound<Bytes>, to: &Bound<Bytes>) {
+/// Checks each way to read a range, and returns its rows.
+fn check_range(data: &Data, rows: &Rows, from: &Bound<Bytes>, to: &Bound<Bytes>) -> Page {
     let is_above = |key: &Bytes| match from {
         Bound::Included(from) => key >= from,
         Bound::Excluded(from) => key > from,
@@ -296,8 +312,16 @@ fn check_range(data: &Data, rows: &Rows, from: &Bound<Bytes>, to: &Bound<Bytes>)
     let inside = rows.iter().filter(|(key, _)| is_above(key) && is_below(key));
     let expected = inside.map(|(key, value)| (key.clone(), value.clone()));
     let range = ScanRange { from: from.clone(), to: to.clone(), reverse: false };
+    if let Some(counter) = data.0.capabilities().get::<dyn CountKeys>() {
+        let count = counter.count_keys(&range).expect("CountKeys::count_keys failed");
+        check_eq(format!("CountKeys::count_keys of {}", brief(&range)), count, expected.clone().count() as u64);
+    }
     data.check_scan(&range, expected.clone());
-    data.check_scan(&ScanRange { reverse: true, ..range }, expected.rev());
+    data.check_first_keys(&range, expected.clone());
+    let range = ScanRange { reverse: true, ..range };
+    data.check_scan(&range, expected.clone().rev());
+    data.check_first_keys(&range, expected.clone().rev());
+    expected.collect()
 }
 
 fn scans_respect_count_and_byte_limits<S: Subject>(subject: S) {

@@ -25,7 +25,12 @@ impl Rows {
 
 /// Returns keys of all lengths from a small set, so that changes often hit the same key.
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    prop_oneof![prop::collection::vec(0..3_u8, 0..6), (0..40_u8, 20..30_usize).prop_map(|(byte, len)| vec![byte; len]),]
+    prop_oneof![
+        prop::collection::vec(0..3_u8, 0..6),
+        (0..40_u8, 20..30_usize).prop_map(|(byte, len)| vec![byte; len]),
+        // Signed numbers have long runs of 0xff just below zero.
+        (-40..10_i64).prop_map(|number| (number ^ i64::MIN).to_be_bytes().to_vec()),
+    ]
 }
 
 /// Returns values that soon fill a leaf; `None` deletes the key.
