@@ -78,29 +78,25 @@ impl Server {
     pub(crate) fn check_guarantees(&self, connection: &mut Connection) -> RequestResult<()> {
         let settings = connection.settings()?;
         let info = connection.info()?;
-        if let Some(policy) = settings.eviction() {
+        let settings = settings.or(info.memory_settings());
+        let before = self.state().guarantees.clone();
+        let (guarantees, reason) = before.next(&settings, &info);
+        let is_open = self.epoch().is_some();
+        if let Some(policy) = settings.eviction().filter(|_| !self.options.is_for_backup) {
             return Err(RequestError::Fatal(StorageError::Invalid(format!(
                 "{} may evict the store's keys: its maxmemory-policy is {policy}, expected noeviction or a volatile policy",
                 self.place
             ))));
         }
-        let before = self.state().guarantees.clone();
-        let (guarantees, reason) = before.next(&settings, &info);
-        let is_open = self.epoch().is_some();
-        if !self.options.allow_weaker_durability {
+        if !self.options.allow_weaker_durability && !self.options.is_for_backup {
             if guarantees.by_settings > Durability::Volatile && guarantees.restart == Restart::Incomplete {
                 return Err(RequestError::Temporary(reason.unwrap_or_default()));
             }
-            let expected = if is_open { before.by_settings } else { Durability::PowerLoss };
-            // Earlier versions checked only the settings, so the namespaces that they created still open, with a
-            // warning. This uses `HMGET` because opening needs it anyway, and a user's ACL may allow only specific
-            // commands.
-            let is_new = !is_open
-                && connection.command(redis::cmd("HMGET").arg(self.owner_key()).arg("epoch"))?
-                    == Value::Array(vec![Value::Nil]);
-            let found = if is_new { guarantees.durability } else { guarantees.by_settings };
-            if found < expected {
-                return Err(RequestError::Fatal(self.weak_durability(found, expected, &settings, reason)));
+            // While an accepted server process keeps its persistence settings, a `CONFIG SET` must concern another one.
+            let is_accepted = is_open && before.run_id == guarantees.run_id;
+            let found = if is_accepted { guarantees.by_settings } else { guarantees.durability };
+            if found < Durability::PowerLoss {
+                return Err(RequestError::Fatal(self.weak_durability(found, &settings, reason)));
             }
         }
         self.report(&before, &guarantees, is_open, reason);
@@ -108,21 +104,16 @@ impl Server {
         Ok(())
     }
 
-    fn weak_durability(
-        &self,
-        found: Durability,
-        expected: Durability,
-        settings: &Settings,
-        reason: Option<String>,
-    ) -> StorageError {
+    fn weak_durability(&self, found: Durability, settings: &Settings, reason: Option<String>) -> StorageError {
         let advice = reason.unwrap_or_else(|| {
             "use CONFIG SET for appendonly yes, appendfsync always and no-appendfsync-on-rewrite no, \
              wait until INFO persistence shows aof_rewrite_in_progress:0, then run CONFIG REWRITE"
                 .to_owned()
         });
         StorageError::Invalid(format!(
-            "the durability of {} is {found}, expected {expected} ({settings}): {advice}; or allow weaker durability",
-            self.place
+            "the durability of {} is {found}, expected {} ({settings}): {advice}; or allow weaker durability",
+            self.place,
+            Durability::PowerLoss
         ))
     }
 

@@ -47,6 +47,12 @@ impl Info {
         }
     }
 
+    /// Returns the memory limit and the eviction policy under their `CONFIG` names, as far as the server shows them.
+    pub(crate) fn memory_settings(&self) -> impl Iterator<Item = (String, String)> {
+        let names = [("maxmemory", "maxmemory"), ("maxmemory-policy", "maxmemory_policy")];
+        names.into_iter().filter_map(|(setting, field)| Some((setting.to_owned(), self.0.get(field)?.clone())))
+    }
+
     /// Returns whether the server never replies `OK` after a failed sync. An unknown version counts as an old one.
     pub(crate) fn reports_failed_syncs(&self) -> bool {
         let mut parts = self.text("redis_version").split('.').map(|part| part.parse().unwrap_or(0));
@@ -102,6 +108,11 @@ impl Info {
             Restart::Unsaved => {
                 return volatile("CONFIG SET changes are lost on restart: run CONFIG REWRITE");
             }
+        }
+        if promised == Durability::PowerLoss && self.0.is_empty() {
+            let reason =
+                "the server denies INFO, which shows its version and whether its settings are saved: allow INFO";
+            return (Durability::ProcessCrash, Some(reason.to_owned()));
         }
         if promised == Durability::PowerLoss && !self.reports_failed_syncs() {
             let reason = format!("Redis {} replies OK after a failed sync: use Redis 6.2 or later", self.version());

@@ -1,14 +1,21 @@
 //! Key-value data: a sorted set orders the keys, and a hash holds the values.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{Capabilities, KvBatch, KvOp, KvStore, Page, Prefetch, Result, ScanRange, StorageError};
+use coracle_storage::{
+    Capabilities, CountKeys, KvBatch, KvOp, KvStore, Page, Prefetch, Result, ScanRange, StorageError,
+};
 use parking_lot::Mutex;
 use redis::Value;
 
 use crate::{
+    permissions,
     prefetch::Prefetched,
     reply,
     script::{Commands, KeyType, Script},
@@ -137,15 +144,28 @@ impl RedisKv {
         Err(StorageError::Invalid(what))
     }
 
-    /// Reads one scan page. `bounds` are the lower and upper bound in Redis notation.
-    fn page(&self, range: &ScanRange, bounds: &[Vec<u8>; 2], rows: usize, bytes: usize) -> Result<Page> {
+    /// Reads the first keys in a range, each followed by its value if `has_values` is set. `bounds` are the lower and
+    /// upper bound in Redis notation.
+    fn query(
+        &self,
+        range: &ScanRange,
+        bounds: &[Vec<u8>; 2],
+        (rows, bytes): (usize, usize),
+        has_values: bool,
+    ) -> Result<Vec<Value>> {
         let (command, [first, last]) = match (range.reverse, bounds) {
             (false, [lower, upper]) => ("ZRANGEBYLEX", [lower, upper]),
             (true, [lower, upper]) => ("ZREVRANGEBYLEX", [upper, lower]),
         };
         let limits = [rows.min(PAGE_ROWS), bytes.min(PAGE_BYTES)].map(|limit| limit.to_string().into_bytes());
         let args = [command.into(), first.clone(), last.clone()].into_iter().chain(limits);
-        let replies = self.server.query(Script::Scan, [self.order_key.clone(), self.values_key.clone()], args)?;
+        let keys = [self.order_key.clone()].into_iter().chain(has_values.then(|| self.values_key.clone()));
+        self.server.query(Script::Scan, keys, args)
+    }
+
+    /// Reads one scan page.
+    fn page(&self, range: &ScanRange, bounds: &[Vec<u8>; 2], rows: usize, bytes: usize) -> Result<Page> {
+        let replies = self.query(range, bounds, (rows, bytes), true)?;
         let mut page = Page::with_capacity(replies.len() / 2);
         let mut replies =
             replies.into_iter().map(|value| reply::bytes(value).map_err(|what| self.server.malformed(&what)));
@@ -212,7 +232,7 @@ impl KvStore for RedisKv {
         if range.is_empty() {
             return Ok(page);
         }
-        let mut bounds = [bound(&range.from, b'-'), bound(&range.to, b'+')];
+        let mut bounds = bounds(range);
         let mut bytes_left = bytes_max;
         loop {
             // The result has at least one row, even if both limits are 0.
@@ -227,6 +247,13 @@ impl KvStore for RedisKv {
                 return Ok(page);
             }
         }
+    }
+
+    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        for key in self.query(range, &bounds(range), (count_max.max(1), PAGE_BYTES), false)? {
+            visit(&reply::bytes(key).map_err(|what| self.server.malformed(&what))?.unwrap_or_default());
+        }
+        Ok(())
     }
 
     fn flush(&self) -> Result<Index> {
@@ -296,7 +323,27 @@ impl KvStore for RedisKv {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with::<dyn Prefetch>(self.prefetched.clone())
+        let offered = Capabilities::default().with::<dyn Prefetch>(self.prefetched.clone());
+        if !self.server.can_count.load(Ordering::Relaxed) {
+            return offered;
+        }
+        let counter = KeyCounter { server: self.server.clone(), order_key: self.order_key.clone() };
+        offered.with::<dyn CountKeys>(Arc::new(counter))
+    }
+}
+
+/// Counts keys by their ranks in the sorted set, in logarithmic time.
+struct KeyCounter {
+    server: Arc<Server>,
+    order_key: String,
+}
+
+impl CountKeys for KeyCounter {
+    fn count_keys(&self, range: &ScanRange) -> Result<u64> {
+        let mut commands = Commands::default();
+        commands.push(permissions::COUNT, &self.order_key, KeyType::SortedSet, bounds(range));
+        let count = self.server.read(commands)?.pop().unwrap_or_default();
+        reply::number(&count).map_err(|what| self.server.malformed(&what))
     }
 }
 
@@ -309,6 +356,11 @@ impl State {
             _ => Ok(()),
         }
     }
+}
+
+/// Converts a range's lower and upper bound to Redis notation.
+fn bounds(range: &ScanRange) -> [Vec<u8>; 2] {
+    [bound(&range.from, b'-'), bound(&range.to, b'+')]
 }
 
 /// Converts a bound to Redis notation.

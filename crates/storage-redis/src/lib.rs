@@ -26,9 +26,8 @@
 //!   `CONFIG REWRITE`.
 //!
 //! Opening fails if writes would not survive a power loss, unless
-//! [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set. For an existing namespace, only the
-//! settings themselves are enforced, as in earlier versions, and other shortfalls are logged as a warning. A server
-//! whose eviction policy can evict keys without a TTL is always rejected.
+//! [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set. A server whose eviction policy can evict
+//! keys without a TTL is always rejected, and so is one that denies a command that the store needs.
 //! [`durability_doubt`](coracle_storage::Store::durability_doubt) reports properties that the server does not expose.
 //!
 //! # Lost connections and lost data
@@ -83,6 +82,7 @@ mod info;
 mod kv;
 mod log;
 mod open_mark;
+mod permissions;
 mod prefetch;
 mod reply;
 mod request_error;
@@ -92,7 +92,12 @@ mod settings;
 mod snapshot;
 mod url;
 
-use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store};
@@ -118,6 +123,9 @@ pub struct RedisOptions {
     /// Whether to accept a server that can lose acknowledged writes, does not reveal whether it can, or is known to
     /// have lost some. `durability` still reports the actual value.
     pub allow_weaker_durability: bool,
+    /// Whether the store is opened only to copy its data elsewhere. The server's persistence, eviction policy and ACL
+    /// are then not checked, so never run a node on such a store.
+    pub is_for_backup: bool,
     /// Timeout for each connection attempt.
     pub connect_timeout: Duration,
     /// Response timeout, after which the request is retried on another connection. A request may also keep running for
@@ -134,6 +142,7 @@ impl Default for RedisOptions {
     fn default() -> RedisOptions {
         RedisOptions {
             allow_weaker_durability: false,
+            is_for_backup: false,
             connect_timeout: Duration::from_secs(3),
             response_timeout: Duration::from_secs(10),
             open_timeout: Duration::from_secs(10),
@@ -219,6 +228,9 @@ impl RedisStore {
 
     fn open_on(url: &RedisUrl, client: redis::Client, options: RedisOptions, takeover: Duration) -> Result<RedisStore> {
         let server = Arc::new(Server::new(url, client, options, takeover, token()?));
+        if !server.options.is_for_backup {
+            server.retry(Some(Instant::now() + server.options.open_timeout), || server.try_commands())?;
+        }
         server.open()?;
         let renewal_thread = RenewalThread::start(&server)?;
         server.renewal_thread.get_or_init(|| renewal_thread);

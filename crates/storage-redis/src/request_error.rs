@@ -26,6 +26,9 @@ pub(crate) type RequestResult<T> = std::result::Result<T, RequestError>;
 const TEMPORARY: [&str; 8] =
     ["OOM", "LOADING", "MISCONF", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "NOREPLICAS"];
 
+/// Meaning of the code `READONLY`.
+const READ_ONLY: &str = "the server is a read-only replica";
+
 /// Codes of errors that only an operator can fix, and their meaning. Redis returns them before it runs a command.
 const CONFIGURATION: [(&str, &str); 7] = [
     ("NOAUTH", "the server requires a password"),
@@ -61,7 +64,7 @@ pub(crate) fn classify(place: &str, operation: &str, error: &RedisError) -> Requ
         return RequestError::Temporary(text);
     }
     if has_code("READONLY") {
-        return misconfigured("the server is a read-only replica");
+        return misconfigured(READ_ONLY);
     }
     // Any other command error inside a script may come after the script has made changes.
     if !detail.contains("@user_script") {
@@ -72,6 +75,20 @@ pub(crate) fn classify(place: &str, operation: &str, error: &RedisError) -> Requ
         }
     }
     RequestError::Fatal(StorageError::io(format!("{operation} at {place}"), std::io::Error::other(text)))
+}
+
+/// Classifies the error text with which the server rejected a command during its trial.
+pub(crate) fn rejected_command(place: &str, command: &str, text: &str) -> RequestError {
+    let has_code = |code: &str| text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|word| word == code);
+    if TEMPORARY.into_iter().any(has_code) {
+        return RequestError::Temporary(text.to_owned());
+    }
+    let meaning = if has_code("READONLY") {
+        READ_ONLY.to_owned()
+    } else {
+        format!("the server denies {command}, which the store needs: enable the command and add it to the user's ACL")
+    };
+    RequestError::Misconfigured(format!("cannot use {place}: {meaning} ({text})"))
 }
 
 /// Removes the arguments that Redis echoes in "unknown command" errors, because they may contain a password or data.

@@ -6,6 +6,8 @@
 
 use redis::Cmd;
 
+use crate::permissions;
+
 /// Status in a script reply's first element.
 pub(crate) const DONE: &str = "done";
 pub(crate) const FENCED: &str = "fenced";
@@ -37,6 +39,26 @@ local answer = redis.call('HGETALL', KEYS[2])
 table.insert(answer, 1, epoch)
 table.insert(answer, 1, 'done')
 return answer
+";
+
+/// Runs commands on keys that nothing else uses, and returns the first one that fails along with its error. The server
+/// does not write them to its append-only file.
+///
+/// KEYS: owner, lanes, trial keys. ARGV: for each command: name, number of its key, number of arguments, arguments.
+const TRIAL: &str = r"
+if redis.replicate_commands then redis.replicate_commands() end
+redis.set_repl(redis.REPL_NONE)
+local at = 1
+while at <= #ARGV do
+  local count = tonumber(ARGV[at + 2])
+  local reply = redis.pcall(ARGV[at], KEYS[tonumber(ARGV[at + 1])], unpack(ARGV, at + 3, at + 2 + count))
+  if type(reply) == 'table' and reply.err then
+    redis.pcall('UNLINK', unpack(KEYS, 3))
+    return {'rejected', ARGV[at], reply.err}
+  end
+  at = at + 3 + count
+end
+return {'done'}
 ";
 
 /// Renews the hold on the fence. The server does not write renewals to its append-only file, and so does not sync for
@@ -171,7 +193,7 @@ return answer
 /// Reads keys in order with their values, up to a row limit and a byte limit, but at least one. Values are read one by
 /// one, because a whole page of values may far exceed the byte limit.
 ///
-/// KEYS: owner, keys, values. ARGV: epoch, command, its two bounds, maximum rows, maximum bytes.
+/// KEYS: owner, keys, and values unless only keys are wanted. ARGV: epoch, command, its two bounds, maximum rows, maximum bytes.
 const SCAN: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
@@ -181,11 +203,14 @@ while true do
   local keys = redis.call(ARGV[2], KEYS[2], start, ARGV[4], 'LIMIT', 0, math.min(rows, 128))
   if #keys == 0 then return answer end
   for _, key in ipairs(keys) do
-    local value = redis.call('HGET', KEYS[3], key)
     answer[#answer + 1] = key
-    answer[#answer + 1] = value
     rows = rows - 1
-    bytes = bytes - #key - #(value or '')
+    bytes = bytes - #key
+    if KEYS[3] then
+      local value = redis.call('HGET', KEYS[3], key)
+      answer[#answer + 1] = value
+      bytes = bytes - #(value or '')
+    end
     if rows <= 0 or bytes <= 0 then return answer end
   end
   start = '(' .. keys[#keys]
@@ -200,7 +225,6 @@ end
 const VALUES: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
-if redis.call('ZCARD', KEYS[2]) ~= redis.call('HLEN', KEYS[3]) then return {'done'} end
 local answer, absent, bytes = {'done'}, {}, tonumber(ARGV[2])
 for at = 3, #ARGV do
   local value = false
@@ -225,6 +249,7 @@ return answer
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Script {
     Claim,
+    Trial,
     Renew,
     Watch,
     Release,
@@ -238,8 +263,9 @@ pub(crate) enum Script {
 
 impl Script {
     /// All scripts in the order of their declaration.
-    pub(crate) const ALL: [Script; 10] = [
+    pub(crate) const ALL: [Script; 11] = [
         Script::Claim,
+        Script::Trial,
         Script::Renew,
         Script::Watch,
         Script::Release,
@@ -254,6 +280,7 @@ impl Script {
     pub(crate) fn text(self) -> &'static str {
         match self {
             Script::Claim => CLAIM,
+            Script::Trial => TRIAL,
             Script::Renew => RENEW,
             Script::Watch => WATCH,
             Script::Release => RELEASE,
@@ -330,6 +357,7 @@ impl Commands {
 
     /// Adds a command with at most [`ARGS_MAX`] arguments.
     pub(crate) fn push(&mut self, name: &str, key: &str, kind: KeyType, args: impl IntoIterator<Item = Vec<u8>>) {
+        debug_assert!(permissions::is_tried(name), "{name} is not tried when the store opens");
         let key = self.key(key, kind);
         self.commands.extend([name.into(), key]);
         let count_at = self.commands.len();
@@ -375,6 +403,11 @@ impl Commands {
         let keys = self.keys(owner, lanes);
         let args = [epoch.into()].into_iter().chain(self.commands).collect();
         Call { script: Script::Read, keys, args }
+    }
+
+    /// Builds the call that tries the commands.
+    pub(crate) fn trial(self, owner: &str, lanes: &str) -> Call {
+        Call { script: Script::Trial, keys: self.keys(owner, lanes), args: self.commands }
     }
 
     /// Creates the call for a write. `sequence` is its number in its lane.

@@ -56,6 +56,8 @@ pub(crate) struct Server {
     /// Whether `state` has a stop reason. This can be read without a lock.
     has_stopped: AtomicBool,
     pub(crate) renewal_thread: OnceLock<RenewalThread>,
+    /// Whether the server allowed the command that counts keys when the store opened.
+    pub(crate) can_count: AtomicBool,
     idle: Mutex<Vec<Connection>>,
     /// Each lane's last acknowledged write number. The server must have all these writes.
     acknowledged: Mutex<HashMap<String, u64>>,
@@ -117,6 +119,7 @@ impl Server {
             held_until: AtomicU64::new(0),
             has_stopped: AtomicBool::new(false),
             renewal_thread: OnceLock::new(),
+            can_count: AtomicBool::new(false),
             idle: Mutex::default(),
             acknowledged: Mutex::default(),
             state: Mutex::new(State { stop_reason: None, guarantees: Guarantees::none() }),

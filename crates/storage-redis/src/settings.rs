@@ -18,6 +18,11 @@ impl Settings {
         Settings(found.into_iter().collect())
     }
 
+    /// Adds those of the `other` settings that are still unknown.
+    pub(crate) fn or(self, other: impl IntoIterator<Item = (String, String)>) -> Settings {
+        Settings::new(other.into_iter().chain(self.0))
+    }
+
     fn is(&self, name: &str, value: &str) -> bool {
         self.0.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value))
     }
@@ -31,9 +36,9 @@ impl Settings {
         if is_synced { Durability::PowerLoss } else { Durability::ProcessCrash }
     }
 
-    /// Returns the eviction policy if it can evict the store's keys.
+    /// Returns the eviction policy if it can evict the store's keys. A server that hides its memory limit may have one.
     pub(crate) fn eviction(&self) -> Option<&str> {
-        let is_limited = self.0.get("maxmemory").is_some_and(|max| max != "0");
+        let is_limited = self.0.get("maxmemory").is_none_or(|max| max != "0");
         let policy = self.0.get("maxmemory-policy")?;
         (is_limited && !keeps_store_keys(policy)).then_some(policy)
     }
@@ -103,6 +108,7 @@ mod tests {
             assert_eq!(settings.eviction(), expected, "{max} {policy}");
         }
         assert_eq!(Settings::default().eviction(), None);
+        assert_eq!(settings(&[("maxmemory-policy", "allkeys-lru")]).eviction(), Some("allkeys-lru"));
     }
 
     #[test]
@@ -113,7 +119,7 @@ mod tests {
             (&[("maxmemory", "100")], true),
             (&[("maxmemory-policy", "noeviction")], false),
             (&[("maxmemory-policy", "volatile-lru")], false),
-            (&[("maxmemory-policy", "allkeys-lru")], true),
+            (&[("maxmemory-policy", "allkeys-lru")], false),
             (&[("maxmemory", "100"), ("maxmemory-policy", "allkeys-lru")], false),
         ] {
             assert_eq!(settings(known).is_eviction_unknown(), expected, "{known:?}");

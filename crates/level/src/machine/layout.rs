@@ -19,7 +19,7 @@ use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::Index;
-use coracle_storage::{KvOp, KvStore, Page, Result, ScanRange, ValueStart};
+use coracle_storage::{CountKeys, KvOp, KvStore, Page, Result, ScanRange, ValueStart};
 use smallvec::SmallVec;
 
 pub(super) use coracle_tables::rows::*;
@@ -200,6 +200,9 @@ pub(super) fn visit_keys(
 
 /// Counts the data rows in a range.
 pub(super) fn count_keys(kv: &dyn KvStore, range: &KeyRange) -> Result<u64> {
+    if let Some(counter) = kv.capabilities().get::<dyn CountKeys>() {
+        return counter.count_keys(&range.data(false));
+    }
     let mut keys = 0;
     visit_keys(kv, range.data(false), SCAN_ROWS, |_| {
         keys += 1;

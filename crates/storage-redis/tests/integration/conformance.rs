@@ -8,13 +8,17 @@ use std::{
     },
 };
 
-use crate::common::{Server, options};
+use crate::{
+    common::{Server, options},
+    permissions,
+};
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
     KvOp, LogBatch, Result, Store,
     conformance::{self, Subject},
 };
 use coracle_storage_redis::RedisStore;
+use coracle_test_kit::redis::DURABLE;
 use coracle_test_scope::{has_redis, require};
 
 /// A store in a namespace of its own on the test's server.
@@ -74,7 +78,11 @@ impl Subject for Redis<'_> {
 #[test]
 fn it_conforms() {
     require!(has_redis());
-    let server = Mutex::new(Server::start());
+    // The store may run only the manual's commands. The test itself needs `PING` and `EVAL`.
+    let rules = permissions::documented();
+    let user = ["--user", "default", "on", "nopass", "~coracle:*", "+ping", "+eval"];
+    let args: Vec<&str> = DURABLE.into_iter().chain(user).chain(rules.iter().map(String::as_str)).collect();
+    let server = Mutex::new(Server::with(&args));
     let next = AtomicU64::new(1);
     let subject = || Redis::open(&server, format!("n{}", next.fetch_add(1, Ordering::Relaxed)));
     // A server ends after a failed sync, and the store waits for it. It also waits for a server without memory.

@@ -22,6 +22,10 @@ fn refusal(server: &Server, more: &str, options: RedisOptions) -> String {
     }
 }
 
+fn for_backup() -> RedisOptions {
+    RedisOptions { is_for_backup: true, ..options() }
+}
+
 /// Applies the settings that the store requires, and waits for the first append-only file.
 fn set_durable(server: &Server) {
     server.ask(&["CONFIG", "SET", "appendfsync", "always"]);
@@ -72,17 +76,59 @@ fn unsaved_settings_without_config_file_are_rejected() {
 }
 
 #[test]
-fn existing_namespace_opens_with_unsaved_settings() {
+fn existing_namespace_with_unsaved_settings_opens_only_for_a_backup() {
+    require!(has_redis());
+    let server = Server::configured("appendonly no\n");
+    write(&RedisStore::open(&server.url("n1"), weaker()).unwrap(), 1);
+    set_durable(&server);
+    let owner = || server.ask(&["HGETALL", "coracle:{n1}:owner"]);
+    let before = owner();
+    let advice = refusal(&server, "", options());
+    assert!(advice.contains("run CONFIG REWRITE"), "{advice}");
+    assert_eq!(owner(), before);
+    assert_eq!(checked(&*RedisStore::open(&server.url("n1"), for_backup()).unwrap().log()), 1);
+    server.ask(&["CONFIG", "REWRITE"]);
+    write(&server.open("n1"), 2);
+}
+
+#[test]
+fn unrelated_setting_does_not_stop_an_open_store() {
+    require!(has_redis());
+    let server = Server::configured("appendonly no\n");
+    set_durable(&server);
+    server.ask(&["CONFIG", "RESETSTAT"]);
+    let store = server.open("n1");
+    server.ask(&["CONFIG", "SET", "maxmemory-samples", "6"]);
+    wait_until("the next check", || store.durability() == Durability::Volatile);
+    write(&store, 1);
+}
+
+#[test]
+fn eviction_is_rejected_if_config_is_denied() {
+    require!(has_redis());
+    let server = Server::with(&["--maxmemory", "100mb"]);
+    server.ask(&["ACL", "SETUSER", "hosted", "on", ">secret", "~*", "+@all", "-config"]);
+    let login = "&user=hosted&password=secret";
+    let url = format!("{}{login}", server.url("n1")).parse().unwrap();
+    let store = RedisStore::open(&url, weaker()).unwrap();
+    assert_eq!(store.durability_doubt(), None);
+    write(&store, 1);
+    server.ask(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    wait_until("the store stops", || store.identity().is_err());
+    drop(store);
+    let why = refusal(&server, login, weaker());
+    assert!(why.contains("maxmemory-policy is allkeys-lru"), "{why}");
+    assert_eq!(checked(&*RedisStore::open(&url, for_backup()).unwrap().log()), 1);
+}
+
+#[test]
+fn server_that_denies_info_is_rejected() {
     require!(has_redis());
     let server = Server::start();
     drop(server.open("n1"));
-    server.ask(&["BGREWRITEAOF"]);
-    wait_until("the append-only file", || !server.ask(&["INFO", "persistence"]).contains("last_rewrite_time_sec:-1"));
-    // The server does not show that this setting has nothing to do with the append-only file.
-    server.ask(&["CONFIG", "SET", "maxmemory-samples", "6"]);
-    let store = server.open("n1");
-    assert_eq!(store.durability(), Durability::Volatile);
-    write(&store, 1);
+    server.ask(&["ACL", "SETUSER", "default", "-info"]);
+    let why = refusal(&server, "", options());
+    assert!(why.contains("allow INFO"), "{why}");
 }
 
 #[test]
@@ -119,8 +165,8 @@ fn version_that_hides_failed_syncs_has_lower_durability() {
         other => panic!("{other:?}"),
     }
     assert_eq!(RedisStore::open(&url, weaker()).unwrap().durability(), Durability::ProcessCrash);
-    // The namespace exists now, so it still opens.
-    assert_eq!(RedisStore::open(&url, options()).unwrap().durability(), Durability::ProcessCrash);
+    let existing = RedisStore::open(&url, options());
+    assert!(matches!(existing, Err(StorageError::Invalid(_))), "{existing:?}");
     network.change_version("6.2");
     assert_eq!(RedisStore::open(&url, options()).unwrap().durability(), Durability::PowerLoss);
 }
@@ -198,14 +244,6 @@ fn configuration_errors_fail_open_at_once() {
 }
 
 #[test]
-fn open_works_with_acl_of_first_release() {
-    require!(has_redis());
-    let server = Server::start();
-    server.ask(&["ACL", "SETUSER", "default", "-exists"]);
-    write(&server.open("n1"), 1);
-}
-
-#[test]
 fn weak_durability_is_rejected_or_reported() {
     require!(has_redis());
     let allowed = weaker();
@@ -225,8 +263,7 @@ fn weak_durability_is_rejected_or_reported() {
         }
         let store = RedisStore::open(&server.url("n1"), allowed.clone()).unwrap();
         assert_eq!(store.durability(), expected, "{settings:?}");
-        let is_silent = settings.contains(&"CONFIG");
-        assert_eq!(store.durability_doubt().is_some(), is_silent, "{settings:?}");
+        assert_eq!(store.durability_doubt(), None, "{settings:?}");
     }
 }
 

@@ -12,6 +12,8 @@ mod faults;
 #[cfg(unix)]
 mod fence;
 #[cfg(unix)]
+mod permissions;
+#[cfg(unix)]
 mod prefetch;
 #[cfg(unix)]
 mod snapshots;
