@@ -164,14 +164,14 @@ mod tests {
     fn blocks_are_found_after_an_index_that_ends_in_ones() {
         let faulty = crate::engine::tests::FaultyEngine::new();
         let tree = faulty.engine.tree("log").unwrap();
-        // The blocks differ in length, so that some page begins exactly at a multiple of 2^32.
-        let firsts = || (1..20).map(|number| (Index((number << 32) - 1), 30 + number as u32));
-        for (first, rows) in firsts() {
-            (0..rows).for_each(|row| drop(tree.insert(key(first, row), &[]).unwrap()));
+        // The pattern repeats after a prime number of rows, so that some page begins exactly at a multiple of 2^32.
+        let firsts = || (1..20).map(|number| Index((number << 32) - 1));
+        for first in firsts() {
+            (0..30).for_each(|row| drop(tree.insert(key(first, row), &[]).unwrap()));
             tree.insert(key(first.next(), 0), &[]).unwrap();
         }
         assert_eq!(block_start(&faulty.engine, &tree, Index(7)).unwrap(), None);
-        for (first, _) in firsts() {
+        for first in firsts() {
             assert_eq!(block_start(&faulty.engine, &tree, first).unwrap(), Some(first));
             assert_eq!(block_start(&faulty.engine, &tree, Index(first.0 + 9)).unwrap(), Some(first.next()));
         }
