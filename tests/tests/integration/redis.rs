@@ -1,5 +1,9 @@
 //! Redis servers are killed during the word count. The counts are exact, or a node stops and reports the reason.
 
+use coracle::level::{
+    Prefix,
+    wire::{Op, Txn},
+};
 use coracle_tests::{
     cli::coracle,
     cluster::Cluster,
@@ -159,7 +163,7 @@ fn status_and_members_show_the_current_durability_of_redis() {
 fn missing_permission_for_redis_settings_is_shown_as_unknown() {
     require!(has_redis());
     let server = Redis::start();
-    server.command(&["ACL", "SETUSER", "default", "-config"]).unwrap();
+    server.command(&["ACL", "SETUSER", "default", "-config", "-info"]).unwrap();
     let cluster =
         Cluster::configured(1, &["--allow-weaker-durability"], |nodes| nodes[0].storage = Some(server.url("n")));
     cluster.leader();
@@ -170,6 +174,33 @@ fn missing_permission_for_redis_settings_is_shown_as_unknown() {
         assert!(table.contains(expected), "{table}");
     }
     cluster.nodes[0].wait_for_log("cannot read the Redis server's maxmemory-policy");
+}
+
+/// Returns how often a server has run a command, also in scripts.
+fn calls(server: &Redis, command: &str) -> u64 {
+    let socket = server.url("").replace("?namespace=", "");
+    let mut connection = redis::Client::open(socket).unwrap().get_connection().unwrap();
+    let statistics: String = redis::cmd("INFO").arg("commandstats").query(&mut connection).unwrap();
+    let calls = statistics.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
+    calls.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
+}
+
+#[tokio::test]
+async fn large_clear_lets_the_server_count_its_keys() {
+    require!(has_redis());
+    let server = Redis::start();
+    let cluster = Cluster::configured(1, &[], |nodes| nodes[0].storage = Some(server.url("n")));
+    // With history, a few thousand keys make a clear large.
+    cluster.cli(&["history", "enable"]).expect(0);
+    let db = cluster.level();
+    let put = |number| Op::Put { key: format!("old/{number}").into(), value: "1".into() };
+    for first in (0..5000).step_by(500) {
+        db.kv().commit(Txn { ops: (first..first + 500).map(put).collect() }, None).await.unwrap();
+    }
+    db.put("other", "1").await.unwrap();
+    let before = calls(&server, "zlexcount");
+    assert_eq!(db.clear(Prefix("old/")).await, Ok(5000));
+    assert!(calls(&server, "zlexcount") > before);
 }
 
 #[test]
