@@ -193,7 +193,8 @@ return answer
 /// Reads keys in order with their values, up to a row limit and a byte limit, but at least one. Values are read one by
 /// one, because a whole page of values may far exceed the byte limit.
 ///
-/// KEYS: owner, keys, and values unless only keys are wanted. ARGV: epoch, command, its two bounds, maximum rows, maximum bytes.
+/// KEYS: owner, keys, and values unless only keys are wanted. ARGV: epoch, command, its two bounds, maximum rows,
+/// maximum bytes.
 const SCAN: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end

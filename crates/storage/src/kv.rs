@@ -108,8 +108,8 @@ pub trait Prefetch: Send + Sync {
     fn prefetch(&self, keys: &[Bytes]) -> Result<()>;
 }
 
-/// A [capability](KvStore::capabilities) of a store that can count keys without visiting them. Writes wait while a large
-/// range delete counts its keys. A wrapper that changes keys or delays writes must not forward it.
+/// A [capability](KvStore::capabilities) of a store that can count keys without visiting them. Writes wait while a
+/// large range delete counts its keys. A wrapper that changes keys or delays writes must not forward it.
 pub trait CountKeys: Send + Sync {
     /// Returns the number of keys that [`KvStore::scan`] would find in the range.
     ///

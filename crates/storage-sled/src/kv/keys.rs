@@ -55,8 +55,8 @@ impl Branch {
         }
     }
 
-    /// Translates a scan bound to an inclusive start or an exclusive end in this branch, whose keys begin with `prefix`.
-    /// Returns `None` if the bound lies outside of the branch.
+    /// Translates a scan bound to an inclusive start or an exclusive end in this branch, whose keys begin with
+    /// `prefix`. Returns `None` if the bound lies outside of the branch.
     fn bound(self, prefix: &[u8], bound: &Bound<Bytes>, is_end: bool) -> Option<Vec<u8>> {
         let (Bound::Included(key) | Bound::Excluded(key)) = bound else { return None };
         let rest = key.strip_prefix(prefix)?;
