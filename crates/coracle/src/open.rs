@@ -25,6 +25,8 @@ pub struct StoreOptions {
     pub memory_budget: Option<u64>,
     /// The held cluster format, whose release must stay able to open the store.
     pub(crate) format_hold: Option<ClusterFormat>,
+    /// Whether the data is only copied elsewhere, which must work on a server that a node would refuse.
+    pub(crate) is_for_backup: bool,
 }
 
 impl StoreOptions {
@@ -87,8 +89,8 @@ pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<O
 
 #[cfg(feature = "redis")]
 fn redis_options(options: &StoreOptions) -> RedisOptions {
-    let allow_weaker_durability = options.allow_weaker_durability;
-    RedisOptions { allow_weaker_durability, ..RedisOptions::default() }
+    let StoreOptions { allow_weaker_durability, is_for_backup, .. } = *options;
+    RedisOptions { allow_weaker_durability, is_for_backup, ..RedisOptions::default() }
 }
 
 /// A store supplied by the application instead of a URL.

@@ -204,6 +204,31 @@ async fn large_clear_lets_the_server_count_its_keys() {
 }
 
 #[test]
+fn refused_server_stops_a_start_and_doctor_but_not_a_backup() {
+    require!(has_redis());
+    let server = Redis::start();
+    let url = server.url("n");
+    let mut cluster = Cluster::configured(1, &[], |nodes| nodes[0].storage = Some(url.clone()));
+    cluster.cli(&["put", "boat", "coracle"]).expect(0);
+    cluster.nodes[0].signal("TERM");
+    cluster.nodes[0].wait();
+    let backup = cluster.folder().join("backup").display().to_string();
+    for (change, cause) in [
+        ("ACL SETUSER default -rename", "RENAME"),
+        ("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru", "maxmemory-policy"),
+    ] {
+        server.command(&change.split(' ').collect::<Vec<_>>()).unwrap();
+        let node = &mut cluster.nodes[0];
+        node.start();
+        assert_eq!(node.wait().code(), Some(78), "{}", node.log_tail());
+        assert!(node.log_since_start().contains(cause), "{}", node.log_tail());
+        let doctor = coracle(["doctor", &url]).expect(78);
+        assert!(doctor.stderr.contains(cause), "{}", doctor.stderr);
+        coracle(["backup", "--from", &url, &backup]).expect(0);
+    }
+}
+
+#[test]
 fn idle_nodes_exit_when_their_store_stops() {
     require!(has_redis());
     let (mut cluster, servers) = start(1);

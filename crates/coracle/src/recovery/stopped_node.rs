@@ -36,7 +36,8 @@ impl StoppedNode {
     /// Fails if there is no data, if the node is running, or if the data is too corrupt for a normal start to repair.
     pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<StoppedNode, RecoveryError> {
         let place = || url.to_string();
-        let store = open_stopped(url, options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
+        let options = StoreOptions { is_for_backup: true, ..*options };
+        let store = open_stopped(url, &options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         check_format(identity.format())?;
         if !identity.clusters.contains_key(&GROUP) && identity.groups().next().is_some() {

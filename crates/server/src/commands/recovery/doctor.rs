@@ -68,7 +68,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let text = given.to_str().filter(|text| text.contains(':') && !given.exists());
     match text.map(str::parse::<StorageUrl>) {
         Some(Ok(StorageUrl::File { path, .. } | StorageUrl::Sled { path })) => check_directory(cluster, args, &path),
-        Some(Ok(url)) => check_server(cluster, &url),
+        Some(Ok(url)) => check_server(cluster, args, &url),
         // The text may contain a password, which this error omits.
         Some(Err(error)) if text.is_some_and(|text| text.contains("://")) => {
             Err(Failure::new(Code::Usage, error.to_string()))
@@ -78,7 +78,12 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
 }
 
 /// Checks a namespace on a storage server.
-fn check_server(cluster: &ClusterArgs, url: &StorageUrl) -> Outcome {
+fn check_server(cluster: &ClusterArgs, args: &DoctorArgs, url: &StorageUrl) -> Outcome {
+    // This fails if the server has lost writes. Opening it with weaker durability would erase the record of that.
+    drop(open_node(url)?);
+    // Only opening it like a node checks the server's settings and ACL.
+    let options = coracle::StoreOptions::default().allow_weaker_durability(args.allow_weaker_durability);
+    drop(coracle::open_store_with(url, &options).map_err(RecoveryError::from)?);
     let node = open_node(url)?;
     warn_of_other_groups(&node);
     let mut node = node.accept_data_loss();
