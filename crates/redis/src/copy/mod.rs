@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Row prefix for replicated scripts and functions.
-const SCRIPTS: &[u8] = b"!redis!f";
+pub const SCRIPTS: &[u8] = b"!redis!f";
 /// Key of `notify-keyspace-events`.
 const EVENT_SETTING: &[u8] = b"!redis!ue";
 /// Row prefix for the nodes' subscriber counts.
@@ -264,11 +264,6 @@ impl Collection {
             None => value,
         }
     }
-}
-
-/// Returns the name by which a Redis client knows a store key, in whichever database.
-pub fn client_key(key: &Bytes) -> Bytes {
-    keys::named(key).map_or_else(|| key.clone(), |(_, name)| name)
 }
 
 /// Returns a store key with `prefix` prepended to the client's key, in the same database.

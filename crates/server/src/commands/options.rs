@@ -87,6 +87,11 @@ impl RangeArgs {
     /// Returns the range for a command that deletes keys. An option must select them, and must not be empty, because an
     /// empty string often comes from an unset shell variable.
     pub(crate) fn range_to_remove(&self) -> Outcome<KeyRange> {
+        // With an unset variable, `--from $FIRST --to $LAST` would start at the key `--to`, and have no end.
+        if let Some(option) = self.from.as_ref().filter(|from| from.starts_with("--")) {
+            return Err(Failure::new(Code::Usage, format!("--from has no value before {option}"))
+                .hint(r"For a key that starts with two hyphens, pass --escaped and write the first one as \x2d."));
+        }
         let texts = self.texts()?;
         let problem = if texts.iter().flatten().any(|text| text.is_empty()) {
             "refusing to delete with an empty --prefix, --from or --to"

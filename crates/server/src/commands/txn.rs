@@ -44,7 +44,7 @@ Steps:
   {"range": {"prefix": "PREFIX", "limit": N, "reverse": true}} Read keys; before a write, their previous values
   {"txn": {"if": [], "then": [], "else": []}}                  Nested; its result is true or false, then its steps'
 A range is either a "prefix", or "from" and "to". If all are omitted, it covers every key.
-A "clear" with no range, or with an empty "prefix" or "from", runs but prints a warning.
+A "clear" needs "all": true for that, and rejects an empty "prefix", "from" or "to".
 
 The output is a JSON object: "held" says whether all conditions held, "revision" is the transaction's revision, and "results" has one item per step that ran.
 If a condition fails, the exit code is 3.
@@ -69,23 +69,20 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
         None if args.transaction == "-" => input::standard_input(INPUT_BYTES_MAX)?,
         None => args.transaction.into(),
     };
-    let (transaction, warning) = parse_input(&transaction)?;
-    if let Some(warning) = warning {
-        out::message(format_args!("warning: {warning}"));
-    }
+    let transaction = parse_input(&transaction)?;
     let outcome = connect::with_level(cluster, async |level| level.transact(transaction).await).await?;
     let results: Vec<_> = outcome.results.iter().map(result).collect();
     out::line(json!({ "held": outcome.succeeded(), "revision": outcome.revision.0, "results": results }))?;
     if outcome.succeeded() { Ok(()) } else { Err(Failure::new(Code::NotHeld, "transaction condition failed")) }
 }
 
-/// Returns the transaction, and a warning if it may remove more keys than intended.
-fn parse_input(input: &[u8]) -> Outcome<(Transaction, Option<&'static str>)> {
-    let input = input::without_mark(Bytes::copy_from_slice(input));
-    let parsed = serde_json::from_slice(&input).map_err(|error| error.to_string()).and_then(|input: Input| {
-        let warning = input.warning();
-        Ok((input.into_transaction()?, warning))
-    });
+fn parse_input(input: &[u8]) -> Outcome<Transaction> {
+    let describe =
+        |error: serde_json::Error| if error.is_data() { error.to_string() } else { format!("not JSON: {error}") };
+    let parsed = match input::decode(input) {
+        Some(text) => serde_json::from_str(&text).map_err(describe).and_then(Input::into_transaction),
+        None => Err("the input is not UTF-8 text; save it as UTF-8".to_owned()),
+    };
     parsed.map_err(|error| {
         let hint = "See `coracle txn --help` for the syntax.";
         Failure::new(Code::Usage, format!("invalid transaction: {error}")).hint(hint)
@@ -126,10 +123,6 @@ struct Input {
 }
 
 impl Input {
-    fn warning(&self) -> Option<&'static str> {
-        self.then.iter().chain(&self.otherwise).find_map(InputStep::warning)
-    }
-
     fn into_transaction(self) -> Result<Transaction, String> {
         let steps = |input: Vec<InputStep>| {
             let mut steps = Vec::new();
@@ -282,29 +275,6 @@ impl<'de> Deserialize<'de> for Ttl {
 }
 
 impl InputStep {
-    /// Warns about an open-ended `clear`: an empty string often comes from a shell variable that is not set.
-    fn warning(&self) -> Option<&'static str> {
-        if let InputStep::Txn(nested) = self {
-            return nested.warning();
-        }
-        let InputStep::Clear { prefix, from, to, all: None | Some(false), .. } = self else { return None };
-        match (prefix, from, to) {
-            (Some(Text(prefix)), ..) if prefix.is_empty() => Some(
-                r#""clear" has an empty "prefix", which matches all keys; if that is intended, use {"clear": {"all": true}}"#,
-            ),
-            (_, Some(Text(from)), None) if from.is_empty() => Some(
-                r#""clear" has an empty "from", which matches all keys; if that is intended, use {"clear": {"all": true}}"#,
-            ),
-            (_, Some(Text(from)), Some(_)) if from.is_empty() => {
-                Some(r#""clear" has an empty "from", so it starts at the first key; if that is intended, omit "from""#)
-            }
-            (None, None, None) => Some(
-                r#""clear" has no range, so it matches all keys; if that is intended, use {"clear": {"all": true}}"#,
-            ),
-            _ => None,
-        }
-    }
-
     fn add_to(self, steps: &mut Vec<Step>) -> Result<(), String> {
         let step = match self {
             InputStep::Get(key) => Step::get(key),
@@ -320,7 +290,13 @@ impl InputStep {
             InputStep::Delete(key) => Step::del(key),
             InputStep::Increment { key, by } => Step::increment(key, by),
             InputStep::Clear { prefix, from, to, all, limit, reverse } => {
-                if all.is_some_and(|all| all == (prefix.is_some() || from.is_some() || to.is_some())) {
+                let bounds = [&prefix, &from, &to];
+                // An empty string often comes from an unset shell variable.
+                if bounds.into_iter().flatten().any(|Text(bound)| bound.is_empty()) {
+                    let problem = r#"a clear has an empty "prefix", "from" or "to""#;
+                    return Err(format!(r#"{problem}; to delete every key, use {{"clear": {{"all": true}}}}"#));
+                }
+                if all.unwrap_or_default() == bounds.into_iter().any(Option::is_some) {
                     return Err(r#"a clear takes either "all": true or a range"#.to_owned());
                 }
                 Step::Clear { range: range(prefix, from, to)?, limit, reverse: reverse.unwrap_or_default() }
@@ -365,7 +341,7 @@ mod tests {
                 {"put": {"key": "b", "value": "1", "lease": 7}}, {"put": {"key": "b", "value": "1"}},
                 {"delete": "c"}, {"increment": {"key": "n", "by": -2}}
             ],
-            "else": [{"clear": {"prefix": "p", "limit": 8, "reverse": true}}, {"clear": {}}]
+            "else": [{"clear": {"prefix": "p", "limit": 8, "reverse": true}}, {"clear": {"all": true}}]
         }"#;
         let expected = Transaction {
             conditions: vec![
@@ -388,24 +364,31 @@ mod tests {
                 Step::clear(..),
             ],
         };
-        assert_eq!(parse_input(input.as_bytes()).unwrap().0, expected);
+        assert_eq!(parse_input(input.as_bytes()).unwrap(), expected);
         for empty in ["{}", "\u{feff}{}\r\n"] {
-            assert_eq!(parse_input(empty.as_bytes()).unwrap().0, Transaction::default());
+            assert_eq!(parse_input(empty.as_bytes()).unwrap(), Transaction::default());
         }
     }
 
     #[test]
-    fn only_an_implicit_clear_of_all_keys_warns() {
-        for branch in ["then", "else"] {
-            let parse =
-                |clear: &str| parse_input(format!(r#"{{"{branch}": [{{"clear": {clear}}}]}}"#).as_bytes()).unwrap();
-            for implicit in
-                [r#"{"prefix": ""}"#, r#"{"from": ""}"#, r#"{"prefix": null}"#, r#"{"prefix": "", "all": false}"#, "{}"]
-            {
-                assert!(parse(implicit).1.is_some(), "{implicit}");
+    fn clear_reaches_the_first_key_only_on_request() {
+        for form in [r#"{"then": [STEP]}"#, r#"{"else": [STEP]}"#, r#"{"then": [{"txn": {"else": [STEP]}}]}"#] {
+            let parse = |clear: &str| parse_input(form.replace("STEP", &format!(r#"{{"clear": {clear}}}"#)).as_bytes());
+            for implicit in [
+                r#"{"prefix": ""}"#,
+                r#"{"from": ""}"#,
+                r#"{"from": "", "to": "b"}"#,
+                r#"{"prefix": null}"#,
+                r#"{"prefix": "", "all": false}"#,
+                r#"{"limit": 5}"#,
+                "{}",
+            ] {
+                let failure = parse(implicit).unwrap_err();
+                assert!(failure.code == Code::Usage && failure.message.contains(r#""all": true"#), "{failure}");
             }
-            assert_eq!(parse(r#"{"all": true}"#), (parse("{}").0, None));
-            assert_eq!(parse(r#"{"prefix": "a"}"#).1, None);
+            for explicit in [r#"{"all": true}"#, r#"{"prefix": "a", "all": false}"#, r#"{"to": "b"}"#] {
+                assert!(parse(explicit).is_ok(), "{explicit}");
+            }
         }
     }
 
@@ -415,7 +398,7 @@ mod tests {
         std::fs::write(&file, b"\xff\n").unwrap();
         let put = |path: &Path| json!({ "then": [{ "put": { "key": "k", "value": { "file": path } } }] }).to_string();
         let expected = Transaction { then: vec![Step::put("k", b"\xff\n")], ..Transaction::default() };
-        assert_eq!(parse_input(put(file.path()).as_bytes()).unwrap().0, expected);
+        assert_eq!(parse_input(put(file.path()).as_bytes()).unwrap(), expected);
         let failure = parse_input(put(Path::new("/nonexistent/value")).as_bytes()).unwrap_err();
         assert!(failure.to_string().contains("/nonexistent/value"), "{failure}");
     }
@@ -424,6 +407,8 @@ mod tests {
     fn invalid_input_is_named() {
         for (input, part) in [
             ("", "EOF"),
+            ("// comment\n{}", "not JSON"),
+            ("{\0}\0", "not UTF-8"),
             (r#"{"when": []}"#, "when"),
             (r#"{"if": [{"missing": "a"}]}"#, "missing"),
             (r#"{"then": [{"put": {"key": "a"}}]}"#, "value"),

@@ -1,6 +1,7 @@
 //! Reads files and standard input.
 
 use std::{
+    borrow::Cow,
     collections::BTreeSet,
     fmt::Display,
     fs::{self, File},
@@ -54,6 +55,13 @@ pub(crate) fn without_mark(bytes: Bytes) -> Bytes {
     }
 }
 
+/// Returns a text without its byte order mark, or `None` if it is neither UTF-8 nor marked. UTF-16 without a mark is
+/// often valid UTF-8, but has zero bytes.
+pub(crate) fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
+    let (text, _, is_damaged) = UTF_8.decode(bytes);
+    (!is_damaged && !text.contains('\0')).then_some(text)
+}
+
 pub(crate) fn open(path: &Path) -> Outcome<File> {
     File::open(path).map_err(|error| Failure::io(format_args!("could not open {}", path.display()), &error))
 }
@@ -95,14 +103,14 @@ pub(crate) fn line(path: &Path) -> Outcome<String> {
     static WARNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
     let bytes = if path == Path::new("-") { standard_input(LINE_BYTES_MAX) } else { file(path, LINE_BYTES_MAX) }?;
-    // Windows programs add a byte-order mark, which does not belong to the password.
-    let (text, _, is_damaged) = UTF_8.decode(&bytes);
+    let not_text = || Failure::new(Code::Usage, format!("{} is not UTF-8 text; save it as UTF-8", path.display()));
+    let text = decode(&bytes).ok_or_else(not_text)?;
     let text = match text.split_once('\n') {
         Some((first, rest)) if rest.trim().is_empty() => first,
         _ => &text,
     };
     let text = text.trim_end_matches('\r');
-    if is_damaged || text.is_empty() || text.contains('\n') {
+    if text.is_empty() || text.contains('\n') {
         return Err(Failure::new(Code::Usage, format!("{} must contain exactly one line of text", path.display())));
     }
     if let Some(doubt) = doubt(text).filter(|_| WARNED.lock().insert(path.to_owned())) {
@@ -150,6 +158,15 @@ mod tests {
         }
         for content in ["", "\n", "a\nb", "\na"] {
             assert_eq!(read(content), None, "{content:?}");
+        }
+    }
+
+    #[test]
+    fn secret_in_another_encoding_is_rejected_with_the_cause() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for content in [&b"K\xf6ln\n"[..], b"a\0b\0"] {
+            fs::write(&file, content).unwrap();
+            assert!(line(file.path()).unwrap_err().message.contains("not UTF-8"), "{content:?}");
         }
     }
 

@@ -130,7 +130,7 @@ fn load_and_restore_replace_live_keys_whole() {
     let (dump, backup) = (path(folder.path(), "dump"), path(folder.path(), "backup"));
     store.node.ok(&["dump", &dump]);
     store.node.ok(&["backup", &backup]);
-    for command in [&["load", &dump][..], &["restore", &backup, "--prefix", ""]] {
+    for command in [&["load", &dump][..], &["restore", &backup, "--prefix", "", "--overwrite"]] {
         store.diverge();
         store.node.ok(command);
         store.expect_filled("app:");
@@ -148,7 +148,7 @@ fn restore_of_some_keys_keeps_existing_ones_unless_told_otherwise() {
     store.run(&["SET app:later kept", "SELECT 1", "DEL app:one", "SELECT 0"]);
 
     let report: Json = serde_json::from_str(&store.node.ok(&["restore", &backup, "--only", "app:", "--json"])).unwrap();
-    assert_eq!(report, json!({ "stored": 4, "kept": 3, "prefix": "" }));
+    assert_eq!(report, json!({ "stored": 3, "kept": 3, "prefix": "" }));
     assert_eq!(store.words("HMGET app:hash name"), "bob");
     assert_eq!(store.words("MGET app:text app:lock"), "new free");
     assert!((3000..=3601).contains(&store.query::<i64>("TTL app:lock")));
@@ -157,6 +157,53 @@ fn restore_of_some_keys_keeps_existing_ones_unless_told_otherwise() {
     store.expect_filled("app:");
     assert_eq!(store.words("MGET app:later"), "kept");
     assert_eq!(store.query::<i64>("EXISTS other outside"), 0);
+}
+
+#[test]
+fn restore_of_some_keys_reaches_another_database_only_by_its_prefix() {
+    let mut store = Store::start();
+    let folder = tempfile::tempdir().unwrap();
+    let backup = path(folder.path(), "backup");
+    let push = format!("RPUSH app:list a {}", "x".repeat(5000));
+    store.run(&["SET app:zero 0", "SELECT 1", "SET app:text old", "SET outside old", &push]);
+    store.node.ok(&["backup", &backup]);
+    store.run(&["DEL app:list outside", "SET app:text new"]);
+    for only in ["app:", "!"] {
+        store.node.ok(&["restore", &backup, "--only", only, "--overwrite"]);
+        assert_eq!(store.words("KEYS *"), "app:text");
+        assert_eq!(store.words("MGET app:text"), "new");
+    }
+    store.node.ok(&["restore", &backup, "--only", "!redis!d1:app:", "--overwrite"]);
+    assert_eq!(store.words("MGET app:text"), "old");
+    assert_eq!(store.words("LRANGE app:list 0 0"), "a");
+    assert_eq!(store.query::<i64>("EXISTS outside"), 0);
+}
+
+#[test]
+fn restore_with_an_empty_prefix_keeps_live_keys_and_functions() {
+    let mut store = Store::filled();
+    let folder = tempfile::tempdir().unwrap();
+    let backup = path(folder.path(), "backup");
+    let load = |store: &mut Store, name: &str| {
+        let code = format!("#!lua name={name}\nredis.register_function('answer', function() return '{name}' end)");
+        redis::cmd("FUNCTION").arg("LOAD").arg(code).exec(&mut store.connection).unwrap();
+    };
+    load(&mut store, "old");
+    store.node.ok(&["backup", &backup]);
+    store.run(&["SET app:text new", "HSET app:hash name bob", "DEL other", "FUNCTION DELETE old"]);
+    load(&mut store, "new");
+    let scripts = store.node.ok(&["scan", "--prefix", "!redis!f"]);
+
+    assert_eq!(store.node.run(&["restore", &backup, "--only", "", "--overwrite"]).0, 2);
+    assert!(store.node.ok(&["restore", &backup, "--prefix", ""]).starts_with("1 key stored"));
+    assert_eq!(store.words("MGET app:text"), "new");
+    assert_eq!(store.words("HMGET app:hash name"), "bob");
+    assert_eq!(store.node.ok(&["scan", "--prefix", "!redis!f"]), scripts);
+
+    let mut empty = Store::start();
+    empty.node.ok(&["restore", &backup, "--prefix", ""]);
+    empty.expect_filled("app:");
+    assert_eq!(empty.query::<String>("FCALL answer 0"), "old");
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn summaries_count_user_keys_while_json_keeps_its_counts() {
         (&["backup", &backup], "keys"),
         (&["backup", "--verify", &backup], "keys"),
         (&["load", &dump], "stored"),
-        (&["restore", &backup, "--prefix", ""], "stored"),
+        (&["restore", &backup, "--prefix", "", "--overwrite"], "stored"),
     ] {
         let text = format!(" {}", node.ok(command));
         assert!(text.contains(" 4 keys"), "{command:?}:{text}");

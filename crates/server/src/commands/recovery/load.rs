@@ -2,16 +2,15 @@
 
 use std::{collections::HashSet, fs, io, mem, time::Duration};
 
-use bytes::Bytes;
 use coracle::{
     level::{
-        Condition, Expiry, Level, Step, Transaction, WriteBatch,
+        Condition, Expiry, KeyRange, Level, Step, Transaction, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
         procedure::{is_client_key, split_claim},
     },
     storage::{Result, StorageError},
 };
-use coracle_redis::copy::{Row, client_key, with_prefix};
+use coracle_redis::copy::{Row, SCRIPTS, with_prefix, without_reserved};
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
@@ -35,22 +34,35 @@ const BATCH_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) struct Selection {
     /// Prepended to each key.
-    pub(super) prefix: String,
-    /// The prefix that a key must have in the backup.
-    pub(super) only: Option<String>,
-    pub(super) overwrites: bool,
+    prefix: String,
+    /// The ranges in which a key must lie in the backup.
+    only: Option<Vec<KeyRange>>,
+    overwrites: bool,
+    /// Whether the cluster's Redis scripts and functions stay as they are. Their rows refer to each other, so they
+    /// cannot be kept one by one.
+    keeps_scripts: bool,
 }
 
 impl Selection {
-    fn includes(&self, key: &Bytes) -> bool {
-        self.only.as_ref().is_none_or(|only| client_key(key).starts_with(only.as_bytes()))
+    pub(super) fn new(prefix: String, only: Option<&str>, overwrites: bool) -> Selection {
+        let only = only.map(|only| without_reserved(KeyRange::prefix(only)));
+        Selection { prefix, only, overwrites, keeps_scripts: false }
+    }
+
+    fn includes(&self, key: &[u8]) -> bool {
+        self.only.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.contains(key)))
+    }
+
+    /// Returns whether all keys are loaded under their own names.
+    fn is_whole(&self) -> bool {
+        self.prefix.is_empty() && self.only.is_none()
     }
 }
 
 pub(super) async fn load(
     cluster: &ClusterArgs,
     backup: String,
-    selection: Selection,
+    mut selection: Selection,
     point: PointArgs,
     loss: LossArgs,
 ) -> Outcome {
@@ -60,6 +72,9 @@ pub(super) async fn load(
         return Err(Failure::new(Code::Usage, text).hint("Write the backup to a file first."));
     }
     let level = connect::level(cluster)?;
+    if selection.is_whole() && !selection.overwrites {
+        selection.keeps_scripts = level.prefix(SCRIPTS).limit(1).next().await.transpose()?.is_some();
+    }
     let (sender, batches) = mpsc::channel(1);
     let read = {
         let backup = backup.clone();
@@ -92,10 +107,10 @@ pub(super) async fn load(
     if kept > 0 {
         text += &format!("; kept {}, which --overwrite would replace", count(kept, "existing key", "existing keys"));
     }
-    let mut json = json!({ "stored": keys + internal, "prefix": prefix });
-    if selection.only.is_some() {
-        json["kept"] = json!(kept);
+    if selection.keeps_scripts {
+        text += "; kept the cluster's Redis scripts and functions";
     }
+    let json = json!({ "stored": keys + internal, "kept": kept, "prefix": prefix });
     out::result(cluster, json, text)?;
     require_none_skipped(skipped)
 }
@@ -224,7 +239,7 @@ fn read_keys(
             // A renamed collection's elements may still be under its former key.
             Row::Element(owner) => selection.includes(&owner.key) || !claims.is_empty(),
             // Redis functions and settings have no meaning under another key, and must not replace the current ones.
-            Row::Setting => selection.prefix.is_empty() && selection.only.is_none(),
+            Row::Setting => selection.is_whole() && !(selection.keeps_scripts && key.key.starts_with(SCRIPTS)),
             _ => selection.includes(&key.key),
         };
         if !is_wanted || ttl == Some(Duration::ZERO) {

@@ -1,6 +1,6 @@
 //! `coracle restore`: creates a cluster from a backup or an archive.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use coracle::{
     RecoveryError, RestoredGroup, StorageUrl,
     internal::{PendingRestore, restore_node},
@@ -35,8 +35,9 @@ By default, the command creates the data directory for the first node of a new c
 The new cluster has its own ID, so it rejects the old cluster's nodes and clients.
 Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 
-With --prefix, the keys are loaded into a running cluster instead, overwriting existing keys of the same name. Redis collections are copied whole, leased keys get a TTL instead, and users are not restored.
---only does the same for the keys that start with a prefix, but keeps existing keys unless you add --overwrite. Neither option deletes keys.
+With --prefix, the keys are loaded into a running cluster instead. Redis collections are copied whole, leased keys get a TTL instead, and users are not restored.
+--only does the same for the keys that start with a prefix. As in `coracle clear`, that selects Redis database 0; for database 1, write '!redis!d1:PREFIX'.
+Both keep existing keys unless you add --overwrite, and neither deletes keys.
 
 If the command is interrupted, run it again.
 
@@ -47,7 +48,7 @@ Examples:
   coracle restore s3://backups/shop --archive-key archive.key --until 2027-01-02T09:30:00Z --only orders/";
 
 #[derive(Debug, Default, Args)]
-#[command(after_help = RESTORE_HELP)]
+#[command(after_help = RESTORE_HELP, group = ArgGroup::new("keys").args(["prefix", "only"]).multiple(true))]
 pub(crate) struct RestoreArgs {
     /// Backup file, data directory or archive to restore from
     #[arg(value_name = "BACKUP")]
@@ -63,11 +64,11 @@ pub(crate) struct RestoreArgs {
     /// Load the keys into a running cluster, under this prefix
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
     pub(crate) prefix: Option<String>,
-    /// Load only the keys with this prefix into a running cluster, and keep existing keys
+    /// Load only the keys with this prefix into a running cluster
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
     pub(crate) only: Option<String>,
-    /// With --only: replace existing keys of the same name
-    #[arg(long, requires = "only")]
+    /// With --prefix or --only: replace existing keys of the same name
+    #[arg(long, requires = "keys")]
     pub(crate) overwrite: bool,
     #[command(flatten)]
     pub(crate) point: PointArgs,
@@ -76,6 +77,11 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) async fn restore(cluster: &ClusterArgs, mut args: RestoreArgs) -> Outcome {
+    // An empty string often comes from an unset shell variable.
+    if args.only.as_deref() == Some("") {
+        return Err(Failure::new(Code::Usage, "refusing to restore with an empty --only")
+            .hint("To load every key under its own name, use --prefix ''."));
+    }
     if args.point.until.is_none() {
         return create_or_load(cluster, args).await;
     }
@@ -89,7 +95,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, mut args: RestoreArgs) -> Out
 async fn create_or_load(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome {
     let RestoreArgs { backup, storage, cluster: name, start: revision, prefix, only, overwrite, point, loss } = args;
     if prefix.is_some() || only.is_some() {
-        let selection = Selection { overwrites: overwrite || only.is_none(), prefix: prefix.unwrap_or_default(), only };
+        let selection = Selection::new(prefix.unwrap_or_default(), only.as_deref(), overwrite);
         return load::load(cluster, backup, selection, point, loss).await;
     }
     if storage == Some(StorageUrl::Memory) {
