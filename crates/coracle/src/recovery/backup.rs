@@ -4,7 +4,7 @@ use std::{
     fmt, fs,
     future::poll_fn,
     io::{self, Write},
-    path::Path,
+    path::{Path, PathBuf},
     pin::{Pin, pin},
 };
 
@@ -18,6 +18,7 @@ use tokio::{io::AsyncWrite, task};
 
 use super::{
     PIECE_BYTES,
+    destination::check_replaceable,
     format::{Encoder, Header, Origin},
     new_id,
 };
@@ -42,6 +43,14 @@ pub enum BackupError {
     /// The destination cannot be written.
     #[error("cannot write the backup: {0}")]
     Write(#[source] io::Error),
+    /// The destination holds a backup with a higher index, or a file that is not a backup.
+    #[error("refusing to replace {}: {reason}; choose another path", path.display())]
+    Occupied {
+        /// The destination.
+        path: PathBuf,
+        /// What it holds.
+        reason: String,
+    },
 }
 
 impl Node {
@@ -164,7 +173,8 @@ impl Backup {
     /// The file is synced and then renamed into place, so a failed backup never replaces a good one.
     ///
     /// # Errors
-    /// Fails if the state cannot be read or the file cannot be written.
+    /// Fails if the state cannot be read or the file cannot be written. Fails with [`BackupError::Occupied`] rather
+    /// than replace anything but an empty file or a backup with at most the same [index](Backup::index).
     pub async fn save(self, path: impl AsRef<Path>) -> Result<u64, BackupError> {
         let path = path.as_ref().to_owned();
         blocking(move || {
@@ -186,11 +196,14 @@ impl Backup {
     }
 
     fn save_through(self, part: &Path, path: &Path) -> Result<u64, BackupError> {
+        let index = self.index;
+        check_replaceable(path, index)?;
         let file = files::private_file().create_new(true).open(part).map_err(BackupError::Write)?;
         let size = self.blocking_write_to(&file)?;
-        file.sync_all()
-            .and_then(|()| files::retry_while_in_use(|| fs::rename(part, path)))
-            .map_err(BackupError::Write)?;
+        file.sync_all().map_err(BackupError::Write)?;
+        // A later backup may have finished first.
+        check_replaceable(path, index)?;
+        files::retry_while_in_use(|| fs::rename(part, path)).map_err(BackupError::Write)?;
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         files::sync_dir(folder.unwrap_or(Path::new(".")))?;
         Ok(size)

@@ -1,6 +1,7 @@
 //! Backups, restores, and recovery from quorum loss.
 
 mod backup;
+mod destination;
 mod directory;
 mod format;
 mod groups;
@@ -26,6 +27,7 @@ pub(crate) mod internal {
     pub use super::salvage::Salvage;
     pub use super::{
         backup::StoredSnapshot,
+        destination::{Destination, check_replaceable},
         directory::{is_recovered_from, is_restored, open_node, restore_node},
         format::{BackupContents, read_backup},
         pending::PendingRestore,

@@ -406,7 +406,7 @@ mod on_disk {
             for (node, text) in nodes.iter().zip(&texts) {
                 append(node, text).await;
                 append(node, text).await;
-                let file = folder.path().join("backup");
+                let file = folder.path().join(format!("backup-{}", node.status().group.0));
                 assert_eq!(node.backup().await.unwrap().save(&file).await.unwrap(), file.metadata().unwrap().len());
                 restoring.restore(node.status().group.0, fs::File::open(file).unwrap()).unwrap();
             }
@@ -463,5 +463,30 @@ mod on_disk {
                 assert!(restored.unwrap_err().to_string().contains("Recovery::restore"));
             }
         }
+    }
+}
+
+#[tokio::test]
+async fn backup_replaces_only_an_older_backup() {
+    let folder = tempfile::tempdir().unwrap();
+    for (number, state) in STATES.into_iter().enumerate() {
+        let file = folder.path().join(number.to_string());
+        let node = Host::new(state()).start().await.unwrap();
+        append(&node, "first").await;
+        node.backup().await.unwrap().save(&file).await.unwrap();
+        for _ in 0..10 {
+            append(&node, "more").await;
+        }
+        node.backup().await.unwrap().save(&file).await.unwrap();
+
+        let wiped = Host::new(state()).start().await.unwrap();
+        append(&wiped, "first").await;
+        for content in [fs::read(&file).unwrap(), b"notes".to_vec()] {
+            fs::write(&file, &content).unwrap();
+            let refused = wiped.backup().await.unwrap().save(&file).await;
+            assert!(matches!(refused, Err(BackupError::Occupied { .. })), "{refused:?}");
+            assert_eq!(fs::read(&file).unwrap(), content);
+        }
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), number + 1);
     }
 }

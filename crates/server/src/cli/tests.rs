@@ -161,7 +161,7 @@ fn roles_have_a_right_and_a_prefix() {
     let found = roles(r"coracle user add ada --role read --role write:a\xff --certificate");
     let found: Vec<_> = found.iter().map(|role| (&role.right[..], &role.prefix[..])).collect();
     assert_eq!(found, [("read", &b""[..]), ("write", b"a\xff")]);
-    for role in ["admin:a", "all", ""] {
+    for role in ["admin:a", "all", "", "read:", "write:"] {
         let error = Cli::try_parse_from(["coracle", "user", "add", "ada", "--role", role]).unwrap_err();
         assert_eq!(error.exit_code(), 2, "{role}");
     }
@@ -345,6 +345,10 @@ fn all_keys_are_cleared_only_on_request() {
         args.range.range_to_remove()
     };
     assert_eq!(range(&["--from", "a"]), Ok(KeyRange::new("a"..)));
+    assert_eq!(range(&["--escaped", "--from", r"\x2d-a"]), Ok(KeyRange::new("--a"..)));
+    for next in ["--to", "--json"] {
+        assert_eq!(range(&["--from", next]).unwrap_err().message, format!("--from has no value before {next}"));
+    }
     for options in [&[][..], &["--limit", "5"], &["--prefix", ""], &["--prefix="], &["--from", "", "--to", "b"]] {
         let failure = range(options).unwrap_err();
         assert!(failure.code == Code::Usage && failure.to_string().contains("--all"), "{options:?}: {failure}");

@@ -16,18 +16,21 @@ use coracle::{
 use coracle_service::internal::{RecoveryToken, new_token};
 use serde_json::{Value as Json, json};
 
-use self::token_file::TokenFile;
+use self::token_file::{TokenFile, check_held_by, check_vacant};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     input, out, text,
 };
 
+const TOKEN_PREFIX: &str = "coracle-";
+
 const ADD_HELP: &str = "\
 Roles: `read` can read and watch keys, `write` can also modify them, and `admin` can also manage users and the cluster.
 `backup` can only take backups, which contain all keys.
 read:PREFIX and write:PREFIX apply only to keys under PREFIX, which may contain \\xNN escapes.
 The first user must be an admin. Once it exists, every client must authenticate.
+--output never replaces a file.
 
 Examples:
   coracle user add ada --role admin --output ada.token
@@ -36,7 +39,7 @@ Examples:
 
 const CHANGE_HELP: &str = "\
 Any user can change their own password by authenticating with the old one. Other changes require the admin role.
---output can be the same file as --credentials: the old token stays there until the new one is valid. Don't use `> FILE` for this, because the shell truncates the file first.
+--output replaces only a file with this user's current token, such as the one in --credentials. The old token stays there until the new one is valid. Don't use `> FILE` for this, because the shell truncates the file first.
 
 Examples:
   coracle --credentials ada.token user change ada --output ada.token
@@ -118,11 +121,22 @@ pub(crate) struct NewCredentials {
     pub(crate) certificate: Option<bool>,
 }
 
+impl NewCredentials {
+    /// Returns the file for the new token, unless that is printed.
+    fn token_path(&self) -> Option<&Path> {
+        self.output.as_deref().filter(|path| *path != Path::new("-"))
+    }
+}
+
 /// Parses a role, such as `admin` or `read:PREFIX`.
 fn parse_role(text: &str) -> Result<pb::UserRole, String> {
     let (right, prefix) = text.split_once(':').unwrap_or((text, ""));
     let role = pb::UserRole { right: right.to_owned(), prefix: text::bytes(prefix) };
     match role.right() {
+        // An empty string often comes from an unset shell variable.
+        Some(pb::Right::Read | pb::Right::Write) if right != text && prefix.is_empty() => {
+            Err(format!("the prefix is empty; to grant all keys, use --role {right}"))
+        }
         Some(pb::Right::Read | pb::Right::Write) => Ok(role),
         Some(pb::Right::Admin | pb::Right::Backup) if right == text => Ok(role),
         _ => Err("expected read, write, backup, admin, read:PREFIX or write:PREFIX".to_owned()),
@@ -151,6 +165,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: User) -> Outcome {
             out::result(cluster, json!({ "authentication": false }), "removed all users; authentication is disabled")
         }
         User::Recover { name, dir, credentials } => {
+            credentials.token_path().map(check_vacant).transpose()?;
             let recovery = RecoveryToken::create(&dir).map_err(|error| match error.kind() {
                 std::io::ErrorKind::NotFound => Failure::new(
                     Code::Configuration,
@@ -178,6 +193,7 @@ async fn add(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
         return Err(Failure::new(Code::Refused, format!("user \"{}\" already exists", args.name))
             .hint("Use `coracle user change` to modify it."));
     }
+    args.credentials.token_path().map(check_vacant).transpose()?;
     let change = Change::new(args.name, args.roles, &args.credentials, true)?;
     let changed = client.set_user(change.request.clone()).await.map_err(failure);
     change.finish(cluster, changed, "was added")
@@ -199,6 +215,9 @@ async fn change(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
         return out::result(cluster, json!({ "user": name, "token": null }), format_args!("{name} was changed"));
     }
     find(&client, &args.name).await?;
+    if let Some(path) = args.credentials.token_path() {
+        check_held_by(cluster, &args.name, path).await?;
+    }
     let change = Change::new(args.name, args.roles, &args.credentials, false)?;
     let changed = client.set_user(change.request.clone()).await.map_err(failure);
     change.finish(cluster, changed, "was changed")
@@ -290,13 +309,13 @@ impl Change {
         let has_some = new.password_file.is_some() || new.certificate == Some(true);
         let needs_token = new.token || new.output.is_some() || (needs_some && !has_some);
         let token = if needs_token {
-            Some(new_token("coracle-").map_err(|error| Failure::io("cannot create a token", &error))?)
+            Some(new_token(TOKEN_PREFIX).map_err(|error| Failure::io("cannot create a token", &error))?)
         } else {
             None
         };
         let password = new.password_file.as_deref().map(input::line).transpose()?;
         let roles = Some(roles).filter(|roles| !roles.is_empty()).map(|roles| pb::UserRoles { roles });
-        let path = new.output.as_deref().filter(|path| *path != Path::new("-"));
+        let path = new.token_path();
         let file = path.zip(token.as_deref()).map(|(path, token)| TokenFile::create(path, token)).transpose()?;
         let request = pb::SetUserRequest { name, roles, password, token, has_certificate: new.certificate };
         Ok(Change { request, file })

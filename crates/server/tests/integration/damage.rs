@@ -121,6 +121,10 @@ fn salvage_lists_a_damaged_value_and_its_backup_can_be_restored() {
         let (code, _, message) = run(command);
         assert!(code == 65 && message.contains("--salvage"), "{command:?}: {code} {message}");
     }
+    // The earlier backup has the only copy of the damaged value.
+    let complete = fs::read(&backup).unwrap();
+    assert!(run(&salvage).0 == 2 && fs::read(&backup).unwrap() == complete);
+    fs::remove_file(&backup).unwrap();
     let (code, report, message) = run(&salvage);
     assert_eq!(code, 65, "{report}{message}");
     let report: Json = serde_json::from_str(&report).unwrap();

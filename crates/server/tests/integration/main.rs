@@ -14,6 +14,7 @@ mod moving;
 mod open_files;
 mod partial_failures;
 mod privacy;
+mod replacing;
 mod scripts;
 mod terminal;
 mod user_keys;

@@ -9,9 +9,12 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::level::{
-    Error, KeyRange, Level, ReadAt, Revision, Scan, Snapshot,
-    procedure::{client_ranges, is_client_key},
+use coracle::{
+    internal::Destination,
+    level::{
+        Error, KeyRange, Level, ReadAt, Revision, Scan, Snapshot,
+        procedure::{client_ranges, is_client_key},
+    },
 };
 use coracle_redis::copy::{Collection, Row};
 use futures_util::{StreamExt, stream};
@@ -25,7 +28,11 @@ use super::{
     resume::StateFile,
 };
 use crate::{
-    commands::{options::RangeArgs, output::Output, progress, user_keys},
+    commands::{
+        options::RangeArgs,
+        output::{Output, check_destination},
+        progress, user_keys,
+    },
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -38,7 +45,7 @@ The dump is a consistent view of a single revision. Each line holds a key, its v
 A Redis collection is followed by its elements, one per line.
 Non-text bytes are escaped as \\xNN. In CSV, so is the first character of anything a spreadsheet would treat as a formula.
 `coracle load` restores the exact bytes.
-The output is written to FILE.part and renamed once complete.
+The output is written to FILE.part and renamed once complete. It never replaces a backup.
 
 Examples:
   coracle dump backup.ndjson
@@ -98,6 +105,7 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     if file.is_none() && args.resume.is_some() {
         return Err(Failure::new(Code::Usage, "--resume requires a FILE: a dump to standard output cannot be resumed"));
     }
+    file.as_deref().map(check_replaceable).transpose()?;
     let is_csv_file =
         file.as_ref().is_some_and(|file| file.extension().is_some_and(|it| it.eq_ignore_ascii_case("csv")));
     let format = args.format.unwrap_or(if is_csv_file { Format::Csv } else { Format::Ndjson });
@@ -146,6 +154,20 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     let keys = text::count(keys.saturating_sub(internal), "key", "keys");
     out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))?;
     require_none_skipped(skipped)
+}
+
+/// Refuses to replace a backup, which also holds users and leases, or a node's data.
+fn check_replaceable(file: &Path) -> Outcome {
+    check_destination(file)?;
+    let name = file.display();
+    let has_dump_name = file.extension().is_some_and(|it| it == "csv" || it == "ndjson");
+    let reason = match Destination::of(file) {
+        Ok(Destination::Backup(_)) => "it holds a backup",
+        Ok(Destination::NodeData) if !has_dump_name => "it is part of a node's data",
+        Ok(_) => return Ok(()),
+        Err(error) => return Err(Failure::io(format_args!("could not read {name}"), &error)),
+    };
+    Err(Failure::new(Code::Usage, format!("refusing to replace {name}: {reason}; choose another path")))
 }
 
 /// Pins the newest revision, or reopens an interrupted dump's revision.

@@ -1,7 +1,6 @@
 //! `coracle backup`: writes all cluster data to a file, or verifies such a file.
 
 use std::{
-    fs::{self, File},
     io::{self, IsTerminal, Read},
     path::{Path, PathBuf},
 };
@@ -9,10 +8,11 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use coracle::{
-    BackupReader,
+    BackupError, BackupReader,
     client::{Backup, Client},
-    internal::BackupContents,
-    storage::{Result, SnapshotSource, files::identity},
+    core::Index,
+    internal::{self, BackupContents},
+    storage::{Result, SnapshotSource},
 };
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use super::{
     source::{Source, read, unreadable},
 };
 use crate::{
-    commands::output::Output,
+    commands::output::{Output, check_destination},
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -35,12 +35,14 @@ A backup holds all keys, TTLs, leases and users at a single revision, including 
 It contains password hashes, so a new FILE is readable only by its owner.
 For an application with a custom state machine, it holds a snapshot of that state instead.
 FILE appears only once it is complete and verified. Restore it with `coracle restore`.
+An existing FILE is replaced only if it is empty, or a backup without a higher revision.
 
 Without a quorum, --stale backs up the most up-to-date node in --endpoints. That backup may lack acknowledged writes.
 --from fails with exit code 65 if the node's data is damaged and writes would be missing, unless you add --accept-data-loss.
 
 --salvage saves the intact keys in a damaged directory without changing it, and lists the lost ones. Each --donor supplies rows that provably match.
 It exits with 0 if the logs of a majority of the voters prove that nothing was lost, and with 65 if it wrote FILE without some data. Any other exit code means that FILE was not written.
+A salvage without some data never replaces a backup.
 
 Examples:
   coracle backup monday.backup
@@ -80,6 +82,8 @@ pub(super) const MODE: u32 = 0o600;
 const PIECES_WAITING: usize = 4;
 /// Number of times that a backup to a file starts again after it has lost its node.
 const RESTARTS_MAX: usize = 3;
+/// Stands in for the new backup's index, so that a wrong FILE is refused before any work is done.
+const ANY_INDEX: Index = Index(u64::MAX);
 
 pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     let BackupArgs { file, verify, from, salvage, donor, stale, loss } = args;
@@ -88,7 +92,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         let place = name.clone();
         let (json, text) = blocking(move || {
             let input = &mut Source::open(&place, loss)?.input;
-            check(&input.name, &mut input.reader, input.bytes)
+            check(&input.name, &mut input.reader, input.bytes).map(|(summary, _)| summary)
         })
         .await?;
         return out::result(cluster, json, format_args!("{name} is complete: {text}"));
@@ -97,7 +101,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     if salvage {
         let file =
             file.ok_or_else(|| Failure::new(Code::Usage, "--salvage needs a FILE, because it prints a report"))?;
-        check_replaceable(&file)?;
+        check_replaceable(&file, ANY_INDEX)?;
         return super::salvage::salvage(cluster, &file, &Vec::from_iter(from.into_iter().chain(donor)), loss);
     }
     if file.is_none() && io::stdout().is_terminal() {
@@ -105,7 +109,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         return Err(failure.hint("Specify a file: coracle backup FILE"));
     }
     if let Some(file) = file.clone() {
-        blocking(move || check_replaceable(&file)).await?;
+        blocking(move || check_replaceable(&file, ANY_INDEX)).await?;
     }
     let (json, text) = match from {
         Some(place) => {
@@ -128,18 +132,13 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     out::result(cluster, json, format_args!("wrote {}: {text}", file.display()))
 }
 
-/// Refuses to replace a file in a node's data directory, unless it is an earlier backup.
-fn check_replaceable(file: &Path) -> Outcome {
-    let Some(path) = fs::canonicalize(file).ok().filter(|path| path.is_file()) else { return Ok(()) };
-    // An unreadable identity may be an unrelated file, so it protects only its neighbors.
-    let is_data = |folder: &&Path| identity::read(folder).map_or(Some(*folder) == path.parent(), |it| it.is_some());
-    let data = path.ancestors().skip(1).find(is_data);
-    // A node's snapshot reads like a backup.
-    let is_snapshot = path.extension().is_some_and(|it| it == "snapshot");
-    let is_backup = || !is_snapshot && File::open(&path).is_ok_and(|file| read(file, None, |_| Ok(())).is_ok());
-    let Some(data) = data.filter(|_| !is_backup()) else { return Ok(()) };
-    let text = format!("refusing to replace {}, which is part of a node's data in {}", file.display(), data.display());
-    Err(Failure::new(Code::Usage, text).hint("Write the backup to another directory."))
+/// Checks that a backup at `index` may be saved as `file`.
+pub(super) fn check_replaceable(file: &Path, index: Index) -> Outcome {
+    check_destination(file)?;
+    internal::check_replaceable(file, index).map_err(|error| match error {
+        BackupError::Write(error) => Failure::io(format_args!("could not read {}", file.display()), &error),
+        error => Failure::new(Code::Usage, error.to_string()),
+    })
 }
 
 /// Backs up a running cluster.
@@ -214,17 +213,17 @@ impl SnapshotSource for Pieces {
     }
 }
 
-/// Reads a backup of any state machine to its end.
-pub(super) fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<Summary> {
+/// Reads a backup of any state machine to its end. Also returns its index.
+pub(super) fn check(name: &str, from: impl Read, bytes: Option<u64>) -> Outcome<(Summary, Index)> {
     let BackupContents { machine, index, format, key_values, store, .. } =
         read(from, bytes, |_| Ok(())).map_err(|error| unreadable(name, &error))?;
     if let Some(summary) = key_values {
-        return Ok((as_json(&summary), describe(&summary)));
+        return Ok(((as_json(&summary), describe(&summary)), index));
     }
     let mut json = json!({ "state_machine": machine.to_string(), "index": index.0, "format": format });
-    let Some(store) = store else { return Ok((json, format!("{machine} at index {index}"))) };
+    let Some(store) = store else { return Ok(((json, format!("{machine} at index {index}")), index)) };
     json["key_value_store"] = as_json(&store);
-    Ok((json, format!("{machine} at index {index}, and {}", describe(&store))))
+    Ok(((json, format!("{machine} at index {index}, and {}", describe(&store))), index))
 }
 
 /// Writes a backup, verifying it on the fly.
@@ -232,7 +231,11 @@ fn write(from: &mut dyn Read, to: Output) -> Outcome<Summary> {
     let mut writer = Writer { from, to, failure: None };
     let checked = check("the data", &mut writer, None);
     let Writer { to, failure, .. } = writer;
-    match failure.map_or(checked, Err) {
+    let checked = failure.map_or(checked, Err).and_then(|(summary, index)| match &to {
+        Output::File { path, .. } => check_replaceable(path, index).map(|()| summary),
+        Output::Standard => Ok(summary),
+    });
+    match checked {
         Ok(summary) => to.publish().map(|()| summary),
         Err(failure) => {
             to.discard();

@@ -10,13 +10,18 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     RecoveryError, StorageUrl,
-    internal::Salvage,
+    core::Index,
+    internal::{Destination, Salvage},
     level::{KeyRange, internal::Losses, procedure::split_element},
     storage::StorageError,
 };
 use serde_json::{Map, Value as Json, json};
 
-use super::{LossArgs, Summary, backup::check, lost_writes};
+use super::{
+    LossArgs, Summary,
+    backup::{check, check_replaceable},
+    lost_writes,
+};
 use crate::{
     commands::output::{Output, part_of},
     common::{
@@ -59,18 +64,20 @@ pub(super) fn salvage(cluster: &ClusterArgs, file: &Path, places: &[String], los
     }
     check_accepted(&doubts, loss)?;
     let mut output = Output::open(Some(file), 0, super::backup::MODE)?;
-    let written = write(&salvage, &mut output, file).and_then(|(summary, losses)| {
+    let written = write(&salvage, &mut output, file).and_then(|(summary, index, losses)| {
         doubts.extend(losses.may_have_deleted_keys.then(|| DELETED_KEYS.to_owned()));
-        check_accepted(&doubts, loss).map(|()| (summary, losses))
+        check_accepted(&doubts, loss)?;
+        let is_complete = losses.keys.is_empty() && losses.tables.is_empty() && doubts.is_empty();
+        if is_complete { check_replaceable(file, index) } else { check_vacant(file) }?;
+        Ok((summary, losses, is_complete))
     });
-    let ((mut json, saved), losses) = match written {
+    let ((mut json, saved), losses, is_complete) = match written {
         Ok(written) => output.publish().map(|()| written)?,
         Err(failure) => {
             output.discard();
             return Err(failure);
         }
     };
-    let is_complete = losses.keys.is_empty() && losses.tables.is_empty() && doubts.is_empty();
     json["complete"] = is_complete.into();
     json["lost"] = json!({ "keys": Vec::from_iter(losses.keys.iter().map(keys_json)), "tables": losses.tables });
     json["placeholder_admin"] = losses.has_placeholder_admin.then_some(Losses::PLACEHOLDER_ADMIN).into();
@@ -111,8 +118,17 @@ fn check_accepted(doubts: &[String], loss: LossArgs) -> Outcome {
         .hint("Add other nodes' directories with --donor. To save the values as they are, add --accept-data-loss."))
 }
 
+/// Keeps an incomplete salvage from replacing a backup, which may be the only copy of the lost keys.
+fn check_vacant(file: &Path) -> Outcome {
+    if matches!(Destination::of(file), Ok(Destination::Vacant)) {
+        return Ok(());
+    }
+    let text = format!("refusing to replace {} with an incomplete salvage; choose another path", file.display());
+    Err(Failure::new(Code::Usage, text))
+}
+
 /// Writes the backup, and reads it back to verify it.
-fn write(salvage: &Salvage, output: &mut Output, file: &Path) -> Outcome<(Summary, Losses)> {
+fn write(salvage: &Salvage, output: &mut Output, file: &Path) -> Outcome<(Summary, Index, Losses)> {
     let mut unwritten = None;
     let written = salvage.write(&mut |bytes| {
         unwritten = output.write(bytes).err();
@@ -123,8 +139,8 @@ fn write(salvage: &Salvage, output: &mut Output, file: &Path) -> Outcome<(Summar
     let name = file.display().to_string();
     let written =
         File::open(&part).map_err(|error| Failure::io(format_args!("could not read {}", part.display()), &error))?;
-    let summary = check(&name, written, None).map_err(|failure| Failure::new(Code::Io, failure.message))?;
-    Ok((summary, losses))
+    let (summary, index) = check(&name, written, None).map_err(|failure| Failure::new(Code::Io, failure.message))?;
+    Ok((summary, index, losses))
 }
 
 /// Returns a range's bounds, each with the word that describes it.

@@ -7,13 +7,57 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coracle::{
+    client::{ClusterError, Credentials},
+    level::Error,
+};
+
+use super::TOKEN_PREFIX;
 use crate::{
     commands::output::{check_destination, rename, with_suffix},
     common::{
+        connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
+        input,
         quote::quote,
     },
 };
+
+/// Refuses to replace a file that has any content, which may be the only copy of an admin's token.
+pub(super) fn check_vacant(path: &Path) -> Outcome {
+    if has_content(path) { Err(occupied(path, "it already exists")) } else { Ok(()) }
+}
+
+/// Like [`check_vacant`], but accepts the file with `user`'s current token, which the change invalidates anyway.
+pub(super) async fn check_held_by(cluster: &ClusterArgs, user: &str, path: &Path) -> Outcome {
+    if !has_content(path) {
+        return Ok(());
+    }
+    let foreign = || occupied(path, &format!("it does not hold the current token of user \"{user}\""));
+    let line = input::line(path).map_err(|failure| if failure.code == Code::Io { failure } else { foreign() })?;
+    let token = line.strip_prefix(&format!("{user}:")).unwrap_or(&line);
+    if !token.starts_with(TOKEN_PREFIX) {
+        return Err(foreign());
+    }
+    // As a password, a token is valid only with its own user's name.
+    let login = Credentials::Password { user: user.to_owned(), password: token.to_owned() };
+    let options = connect::anonymous_options(cluster, cluster.timeout())?.with_credentials(login);
+    // This read needs no role.
+    match connect::connect(&cluster.endpoints, options)?.members().await {
+        Ok(_) => Ok(()),
+        Err(ClusterError::Call(Error::Unauthenticated(_))) => Err(foreign()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn has_content(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() > 0)
+}
+
+fn occupied(path: &Path, reason: &str) -> Failure {
+    Failure::new(Code::Usage, format!("refusing to replace {}: {reason}", path.display()))
+        .hint("Pass another file to --output, or delete this one first.")
+}
 
 /// New token in a file with a temporary name. An earlier token at `path` stays there until the cluster has accepted the
 /// new one.
