@@ -98,14 +98,15 @@ fn health_fails_without_a_quorum() {
 }
 
 #[test]
-fn load_warns_about_input_that_it_may_misread() {
+fn load_rejects_input_that_it_may_misread() {
     let cluster = start();
     let load = |input: &str| coracle_with(["--endpoints", &cluster.endpoints(), "load"], input.as_bytes());
-    let output = load("key,value,ttl\na,1,\nb,C:\\build\\x64,30\na,2,\n").expect(0);
-    assert_eq!(
-        output.stderr_has(&["line 3", "--literal", "\"ttl\" is ignored", "first at line 4"]).stdout,
-        "2 keys stored\n"
-    );
+    let output = load("key,value,ttl\na,1,\nb,C:\\build\\x64,\nc,1,30\na,2,\n").expect(65);
+    let parts = ["rejected line 3", "--literal", "rejected line 4: \"ttl\" has an unknown unit", "first at line 5"];
+    assert_eq!(output.stderr_has(&parts).stdout, "1 key stored\n");
+    let czech = b"key,value\nb,Plze\xf2\n";
+    coracle_with(["--endpoints", &cluster.endpoints(), "load"], czech).expect(2).stderr_has(&["line 2", "--encoding"]);
+    assert_eq!(cluster.cli(&["scan"]).expect(0).stdout, "a\t2\n");
     assert_eq!(load("{\"key\":7,\"value\":1.10,\"ttl_ms\":3.6e6}\n").expect(0).stderr, "");
     assert_eq!(cluster.cli(&["get", "7"]).expect(0).stdout, "1.10");
     load("key,value,ttl_ms\nc,1,500000.0\nd,1,5.000\n").expect(65).stderr_has(&["rejected line 3"]);

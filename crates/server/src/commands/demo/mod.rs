@@ -45,7 +45,7 @@ pub(crate) struct WordsArgs {
     /// Text files to count. Default: a short built-in text, repeated
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub(crate) input: Vec<PathBuf>,
-    /// Encoding of the input files, such as windows-1252. Default: detect UTF-8, UTF-16 or Windows-1252
+    /// Encoding of the input files, such as windows-1252. Default: UTF-8, or what a byte-order mark says
     #[arg(long, value_name = "NAME", value_parser = parse::encoding)]
     pub(crate) encoding: Option<&'static Encoding>,
     /// Number of concurrent clients, each with its own session

@@ -22,7 +22,10 @@ use super::{
     resume::StateFile,
 };
 use crate::{
-    commands::{encoding::TextReader, progress},
+    commands::{
+        encoding::{TextReader, unreadable},
+        progress,
+    },
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -34,11 +37,14 @@ use crate::{
 const LOAD_HELP: &str = "\
 NDJSON input has one object per line, with the fields \"key\" and \"value\". CSV input has a header row with those column names, which may be preceded by other rows.
 In both, an optional \"ttl_ms\" expires the key after that many milliseconds.
-\\xNN escapes in keys and values are decoded, as written by `coracle dump` and `coracle scan --json`.
+A line that has only another TTL field, such as ttl or expires_at, is rejected, because the unit is unknown. Pass --columns to ignore such fields.
+
+\\xNN escapes are decoded in NDJSON, and in CSV that starts with a dump's header, key,value,ttl_ms. In other CSV files, a line with an escape is rejected unless you pass --literal or --escaped.
+So is a text such as bin\\x64 in any file, since no dump escapes letters or digits.
 
 Keys that are not in the file are left alone. Redis collections are stored last, and replace the existing key entirely.
 Invalid lines are reported with their line number and skipped. The rest are still stored, and the exit code is 65.
-UTF-8, UTF-16 and Windows-1252 are detected automatically; use --encoding for anything else.
+The input must be UTF-8, or UTF-16 with a byte-order mark; otherwise pass --encoding. Invalid bytes stop the command.
 
 A CSV row is rejected if it has no key (write \"\" for an empty one), or more cells than the header (quote values that contain the separator).
 ttl_ms may be written as 5000.0, 3.6E+06 or 3,600,000, but 5.000 and 5,000 are rejected as ambiguous. JSON numbers are stored as written.
@@ -47,7 +53,6 @@ Only the first 100 rejected lines are reported.
 These cause a warning:
   - Data above the header is skipped, and empty input stores nothing.
   - A repeated header, or a row such as \"Total\", is stored as a key.
-  - Other TTL fields, such as ttl or expires_at, are ignored because their unit is unknown.
   - A repeated key keeps its last value. Only the first ten million keys are checked.
   - Redis elements without their collection are skipped.
 
@@ -72,9 +77,12 @@ pub(crate) struct LoadArgs {
     /// Save progress to this file, and resume from it if it exists
     #[arg(long, value_name = "STATE")]
     pub(crate) resume: Option<PathBuf>,
-    /// Don't decode \xNN escapes; use this for files from other programs
+    /// Store \xNN as text, as in a Windows path
     #[arg(long)]
     pub(crate) literal: bool,
+    /// Decode \xNN as a byte, as in a dump that another program has saved again
+    #[arg(long, conflicts_with = "literal")]
+    pub(crate) escaped: bool,
     #[command(flatten)]
     pub(crate) csv: CsvArgs,
 }
@@ -130,7 +138,7 @@ struct Progress {
 
 pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let Input { name, reader, bytes } = Input::open(args.file.as_deref().unwrap_or(Path::new("-")))?;
-    let mut records = Records::open(TextReader::new(reader, &name, args.encoding)?, &name, &args)?;
+    let mut records = Records::open(TextReader::new(reader, args.encoding), &name, &args)?;
     let state = StateFile(args.resume);
     let mut progress: Progress = state.read()?.unwrap_or_default();
     let client = connect::client(cluster)?;
@@ -201,7 +209,7 @@ struct Load {
 
 impl Load {
     async fn store_all(&mut self, records: &mut Records<impl Read>, name: &str) -> Outcome {
-        let failed = |error| Failure::io(format_args!("could not read {name}"), &error);
+        let failed = |error| unreadable(name, &error);
         self.skip_stored(records, name)?;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
@@ -265,7 +273,7 @@ impl Load {
             return Ok(());
         }
         loop {
-            let line = records.next().map_err(|error| Failure::io(format_args!("could not read {name}"), &error))?;
+            let line = records.next().map_err(|error| unreadable(name, &error))?;
             match line {
                 Some(line) if line.number < *last || is_last(&line) => {
                     if let Ok(record) = line.record

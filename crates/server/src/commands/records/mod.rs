@@ -3,6 +3,7 @@
 mod collections;
 mod csv;
 mod dump;
+mod escapes;
 mod load;
 mod reader;
 mod resume;

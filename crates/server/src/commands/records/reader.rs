@@ -16,28 +16,33 @@ use serde_json::value::RawValue;
 use super::{
     Format, LINE_BYTES_MAX, LoadArgs, Record,
     csv::{Cell, Row, Rows},
+    dump::CSV_HEAD,
+    escapes::{Escapes, is_like_path},
 };
 use crate::{
-    commands::encoding::TextReader,
-    common::{
-        exit::{Code, Failure, Outcome},
-        text,
-    },
+    commands::encoding::{TextReader, unreadable},
+    common::exit::{Code, Failure, Outcome},
 };
 
 /// Layout of a CSV file.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "CSV options")]
 pub(crate) struct CsvArgs {
-    /// Key and value columns, by name, or by number if there is no header row
-    #[arg(long, value_name = "KEY,VALUE", value_parser = parse_columns, default_value = "key,value")]
-    pub(super) columns: Columns,
+    /// Key and value columns, by name, or by number if there is no header row. Default: key,value
+    #[arg(long, value_name = "KEY,VALUE", value_parser = parse_columns)]
+    columns: Option<Columns>,
     /// Column separator, or "tab". Default: detect a comma, semicolon, tab or | from the header
     #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     pub(crate) separator: Option<u8>,
     /// Trim spaces around unquoted keys and values. Without this, such lines are rejected as ambiguous
     #[arg(long)]
     pub(crate) trim: bool,
+}
+
+impl CsvArgs {
+    fn columns(&self) -> Columns {
+        self.columns.clone().unwrap_or_else(|| Columns::Named { key: "key".to_owned(), value: "value".to_owned() })
+    }
 }
 
 /// Columns with the keys and the values.
@@ -88,8 +93,9 @@ pub(super) struct Line {
 
 pub(super) struct Records<R> {
     source: Source<R>,
-    /// Whether \xNN is literal text rather than an escape.
-    is_literal: bool,
+    escapes: Escapes,
+    /// Whether the user has chosen the columns, and thereby to ignore TTLs in others.
+    has_chosen_columns: bool,
     /// The key and value column names, if the file has a header row.
     header: Option<[String; 2]>,
     /// Warnings about ambiguous input, each with the first line that raised it.
@@ -99,6 +105,7 @@ pub(super) struct Records<R> {
 /// Maximum number of different warnings.
 const WARNINGS_MAX: usize = 10;
 const IGNORED_TTL: &str = "is ignored, so these keys never expire; to set a TTL, use \"ttl_ms\", in milliseconds";
+const UNKNOWN_TTL: &str = "has an unknown unit; convert it to \"ttl_ms\", in milliseconds, or pass --columns key,value to store keys that never expire";
 const SKIPPED_ROW: &str = "a row above the header was skipped; if it is data, move the header to the top";
 const REPEATED_HEADER: &str = "a row that repeats the header was stored as a key; delete that key if it is not data";
 const TOTAL_ROW: &str =
@@ -132,12 +139,18 @@ enum Source<R> {
 impl<R: Read> Records<R> {
     /// Detects a text's format and columns. `name` is for error messages.
     pub(super) fn open(mut text: TextReader<R>, name: &str, args: &LoadArgs) -> Outcome<Records<R>> {
-        let failed = |error| Failure::io(format_args!("could not read {name}"), &error);
+        let failed = |error| unreadable(name, &error);
         let wrong = |reason: String| Failure::new(Code::Usage, format!("{name}: {reason}"));
         let head = text.fill_buf().map_err(failed)?;
         let first = head.trim_ascii_start().first();
         let is_json = || matches!(first, Some(b'{' | b'[')) || has_object_below(head);
         let format = args.format.unwrap_or_else(|| if is_json() { Format::Ndjson } else { Format::Csv });
+        let escapes = match (args.literal, args.escaped) {
+            (true, _) => Escapes::Literal,
+            (_, true) => Escapes::Decoded,
+            _ if format == Format::Ndjson || has_dump_header(head) => Escapes::AsDumped,
+            _ => Escapes::Rejected,
+        };
         let mut warnings = BTreeMap::new();
         let source = match format {
             Format::Ndjson if first == Some(&b'[') => {
@@ -162,11 +175,11 @@ impl<R: Read> Records<R> {
                 Source::Csv { rows, layout, is_trimmed: args.csv.trim }
             }
         };
-        let header = match (format, &args.csv.columns) {
-            (Format::Csv, Columns::Named { key, value }) => Some([key.clone(), value.clone()]),
+        let header = match (format, args.csv.columns()) {
+            (Format::Csv, Columns::Named { key, value }) => Some([key, value]),
             _ => None,
         };
-        Ok(Records { source, is_literal: args.literal, header, warnings })
+        Ok(Records { source, escapes, has_chosen_columns: args.csv.columns.is_some(), header, warnings })
     }
 
     /// Returns the number of bytes read from the file.
@@ -188,31 +201,39 @@ impl<R: Read> Records<R> {
                 }
             },
         };
-        let is_literal = self.is_literal;
-        if let Some((number, Ok(fields))) = &line {
-            let is_escaped = !is_literal && [&fields.key, &fields.value].into_iter().any(|it| has_doubtful_escape(it));
-            if is_escaped {
-                self.warnings.entry(DECODED_ESCAPE.to_owned()).or_insert(*number);
-            }
-            // In concatenated files, each header may follow a byte order mark.
-            let is_name = |text: &str, name: &str| text.trim_matches(['\u{feff}', '"']).eq_ignore_ascii_case(name);
-            if let Some([key, value]) = &self.header
-                && is_name(&fields.key, key)
-                && is_name(&fields.value, value)
-            {
-                self.warnings.entry(REPEATED_HEADER.to_owned()).or_insert(*number);
-            }
-            if matches!(self.source, Source::Csv { .. }) && is_total(&fields.key) {
-                self.warnings.entry(TOTAL_ROW.to_owned()).or_insert(*number);
-            }
-            if let Some(name) = &fields.ignored_ttl
-                && self.warnings.len() < WARNINGS_MAX
-            {
-                self.warnings.entry(format!("{} {IGNORED_TTL}", quoted(name))).or_insert(*number);
-            }
-        }
-        Ok(line.map(|(number, fields)| Line { number, record: fields.map(|fields| fields.into_record(is_literal)) }))
+        Ok(line.map(|(number, fields)| Line { number, record: fields.and_then(|fields| self.record(number, fields)) }))
     }
+
+    /// Returns a line's record, or the reason it was rejected.
+    fn record(&mut self, number: u64, fields: Fields) -> Result<Record, String> {
+        let Fields { key, value, ttl_ms, ignored_ttl } = fields;
+        if let Some(name) = ignored_ttl.as_ref().filter(|_| !self.has_chosen_columns) {
+            return Err(format!("{} {UNKNOWN_TTL}", quoted(name)));
+        }
+        let ttl = ttl_ms.map(Duration::from_millis);
+        let record = Record { key: self.escapes.bytes(&key)?, value: self.escapes.bytes(&value)?, ttl };
+        if self.escapes == Escapes::AsDumped && (is_like_path(&key) || is_like_path(&value)) {
+            self.warnings.entry(DECODED_ESCAPE.to_owned()).or_insert(number);
+        }
+        // In concatenated files, each header may follow a byte order mark.
+        let is_name = |text: &str, name: &str| text.trim_matches(['\u{feff}', '"']).eq_ignore_ascii_case(name);
+        if self.header.as_ref().is_some_and(|[first, second]| is_name(&key, first) && is_name(&value, second)) {
+            self.warnings.entry(REPEATED_HEADER.to_owned()).or_insert(number);
+        }
+        if matches!(self.source, Source::Csv { .. }) && is_total(&key) {
+            self.warnings.entry(TOTAL_ROW.to_owned()).or_insert(number);
+        }
+        if let Some(name) = ignored_ttl.filter(|_| self.warnings.len() < WARNINGS_MAX) {
+            self.warnings.entry(format!("{} {IGNORED_TTL}", quoted(&name))).or_insert(number);
+        }
+        Ok(record)
+    }
+}
+
+/// Returns whether a text starts with the header of `coracle dump`, whatever its line ending.
+fn has_dump_header(head: &[u8]) -> bool {
+    let header = CSV_HEAD.trim_matches(['\u{feff}', '\n']);
+    matches!(head.strip_prefix(header.as_bytes()), Some([b'\r' | b'\n', ..]))
 }
 
 /// Returns whether a key is a label such as `Total:`, `Total (EUR)` or `Grand Total`.
@@ -228,25 +249,6 @@ fn is_total(key: &str) -> bool {
 /// Returns whether a line begins like an object, perhaps below a comment. CSV files double such quotes.
 fn has_object_below(head: &[u8]) -> bool {
     head.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"{\"") && !line.starts_with(b"{\"\""))
-}
-
-/// Returns whether a text has an escape that `coracle dump` probably did not write: one for a letter or digit, or one
-/// in a Windows path.
-fn has_doubtful_escape(text: &str) -> bool {
-    let escape = |rest: &str| u8::from_str_radix(rest.strip_prefix('x')?.get(..2)?, 16).ok();
-    let escapes = || text.split('\\').skip(1).map(escape);
-    let has_plain_backslash = escapes().any(|byte| byte.is_none());
-    let is_absolute_path = has_plain_backslash
-        && matches!(text.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'\\', ..] | [b'\\', b'\\', ..]);
-    // Binary data usually has several escapes or control characters, unlike `bin\x86\Debug`.
-    let has_x86_folder = text.find(r"\x86").is_some_and(|at| at >= 2);
-    let is_relative_path = (has_plain_backslash || has_x86_folder)
-        && !text.starts_with(r"\x")
-        && escapes().flatten().count() == 1
-        && !text.contains(char::is_control);
-    // `coracle dump` protects a path such as `C:\build\x64` by escaping the backslash.
-    let mut bytes = escapes().flatten().filter(|byte| *byte != b'\\');
-    bytes.any(|byte| is_absolute_path || byte.is_ascii_alphanumeric() || (is_relative_path && !byte.is_ascii()))
 }
 
 /// A line's raw fields.
@@ -281,7 +283,9 @@ fn json_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>
 /// Returns whether a field name suggests a TTL, as `ttlSeconds`, `cache_ttl` and `expires_at` do.
 fn is_ttl_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    name.split(['_', '-', ' ']).any(|word| word.starts_with("ttl") || word.starts_with("expir"))
+    let is_ttl =
+        |word: &str| word.starts_with("ttl") || word.ends_with("ttl") || word.contains("expir") || word == "exp";
+    name.split(['_', '-', ' ']).any(is_ttl) || name.replace(['_', '-', ' '], "").contains("timetolive")
 }
 
 /// Parses a line of NDJSON.
@@ -325,13 +329,6 @@ fn millis(text: &str) -> Result<u64, String> {
 /// Truncates and escapes a text from the file, for an error message.
 fn quoted(text: &str) -> String {
     format!("{:?}", format!("{text:.40}"))
-}
-
-impl Fields {
-    fn into_record(self, is_literal: bool) -> Record {
-        let [key, value] = [self.key, self.value].map(|text| if is_literal { text.into() } else { text::bytes(&text) });
-        Record { key, value, ttl: self.ttl_ms.map(Duration::from_millis) }
-    }
 }
 
 type Parsed = Option<(u64, Result<Fields, String>)>;
@@ -393,7 +390,7 @@ impl Layout {
         let declared = head.strip_prefix(b"sep=").and_then(|rest| rest.first().copied());
         let given = args.separator.or(declared);
         let separators = given.as_ref().map_or(SEPARATORS, std::slice::from_ref);
-        match &args.columns {
+        match &args.columns() {
             Columns::Named { key, value } => {
                 for separator in separators {
                     if let Some(layout) = Layout::named(head, *separator, key, value)? {
@@ -471,11 +468,10 @@ impl Layout {
         }
         let field = |at: usize, name: &str| {
             let cell = row.cells.get(at).ok_or_else(|| format!("missing column {} (the {name})", at + 1))?;
-            let text = std::str::from_utf8(&cell.bytes)
-                .map_err(|_| format!("the {name} contains bytes that are invalid in the file's encoding"))?;
+            let text = String::from_utf8_lossy(&cell.bytes);
             let trimmed = text.trim();
             if cell.is_quoted || trimmed.len() == text.len() {
-                Ok(text.to_owned())
+                Ok(text.to_string())
             } else if is_trimmed {
                 Ok(trimmed.to_owned())
             } else {

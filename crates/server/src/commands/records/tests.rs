@@ -1,7 +1,6 @@
 //! File format tests: the same records, as people, spreadsheets and other programs save them.
 
 use clap::Parser;
-use encoding_rs::WINDOWS_1252;
 use proptest::{
     collection::vec,
     option,
@@ -17,7 +16,7 @@ use super::{
 };
 use crate::{
     cli::{Cli, Command},
-    commands::encoding::TextReader,
+    commands::encoding::{TextReader, unreadable},
     common::exit::Outcome,
 };
 
@@ -36,9 +35,9 @@ fn read(file: &[u8], options: &str) -> Outcome<Lines> {
 }
 
 fn read_with(file: &[u8], args: &LoadArgs) -> Outcome<Lines> {
-    let mut records = Records::open(TextReader::new(file, "file", args.encoding)?, "file", args)?;
+    let mut records = Records::open(TextReader::new(file, args.encoding), "file", args)?;
     let mut lines = Vec::new();
-    while let Some(line) = records.next().unwrap() {
+    while let Some(line) = records.next().map_err(|error| unreadable("file", &error))? {
         lines.push((line.number, line.record));
     }
     Ok(lines)
@@ -61,8 +60,11 @@ fn rejections(file: &str, options: &str) -> (Vec<u64>, String) {
 
 /// Returns all warnings about a file, one per line.
 fn warnings(file: &str) -> String {
-    let text = TextReader::new(file.as_bytes(), "file", None).unwrap();
-    let mut records = Records::open(text, "file", &parse("")).unwrap();
+    warnings_with(file, "")
+}
+
+fn warnings_with(file: &str, options: &str) -> String {
+    let mut records = Records::open(TextReader::new(file.as_bytes(), None), "file", &parse(options)).unwrap();
     while records.next().unwrap().is_some() {}
     records.warnings.into_keys().collect::<Vec<_>>().join("\n")
 }
@@ -81,12 +83,10 @@ fn expected() -> Vec<(String, String)> {
 #[test]
 fn csv_files_have_the_same_records_however_they_are_saved() {
     let table = format!("key,value\na,1\nb,\"{FRENCH}\"\n");
-    let (windows_1252, _, _) = WINDOWS_1252.encode(&table);
     for (name, file) in [
         ("as it is", table.clone().into_bytes()),
         ("byte-order mark", format!("\u{feff}{table}").into_bytes()),
         ("UTF-16 with tabs", utf16(&format!("key\tvalue\na\t1\nb\t{FRENCH}\n"))),
-        ("Windows-1252", windows_1252.into_owned()),
         ("Windows line ends", table.replace('\n', "\r\n").into_bytes()),
         ("old Mac line ends", table.replace('\n', "\r").into_bytes()),
         ("mixed line ends", table.replacen('\n', "\r\n", 1).into_bytes()),
@@ -181,35 +181,60 @@ fn time_to_live_may_have_its_name_in_words() {
 }
 
 #[test]
-fn ignored_ttl_is_named_in_a_warning() {
-    for name in ["ttl", "ttl_seconds", "ttl (ms)", "cache-ttl", "expires_at"] {
+fn unknown_ttl_is_rejected_unless_the_columns_are_chosen() {
+    for name in ["ttl", "ttl_seconds", "ttl (ms)", "cache-ttl", "pttl", "expires_at", "exp", "time to live"] {
         let object = format!(r#"{{"key":"a","value":"1","{name}":30}}"#);
         for file in [object, format!("key,value,{name}\na,1,30\n")] {
-            assert!(warnings(&file).starts_with(&format!("\"{name}\" is ignored")), "{file}");
+            assert!(rejections(&file, "").1.starts_with(&format!("\"{name}\" has an unknown unit")), "{file}");
+            assert_eq!(pairs(file.as_bytes(), "--columns key,value").len(), 1, "{file}");
+            assert!(warnings_with(&file, "--columns key,value").contains("never expire"), "{file}");
         }
     }
-    assert!(warnings(r#"{"key":"a","value":"1","TTL":30}"#).starts_with("\"TTL\" is ignored"));
+    assert_eq!(rejections(r#"{"key":"a","value":"1","sessionExpiresAt":30}"#, "").0, [1]);
     for file in [
         r#"{"key":"a","value":"1","ttl":null,"ttl_ms":null,"bottle":1}"#,
         r#"{"key":"a","value":"1","ttl":30,"ttl_ms":30000}"#,
-        "key,value,ttl,ttl_ms,bottle\na,1,,,1\nb,2,30,30000,1\n",
+        "key,value,ttl,ttl_ms,bottle,export\na,1,,,1,1\nb,2,30,30000,1,1\n",
     ] {
-        assert_eq!(warnings(file), "", "{file}");
+        assert_eq!((rejections(file, "").1, warnings(file)), Default::default(), "{file}");
     }
 }
 
 #[test]
-fn windows_path_causes_a_warning_unless_it_was_dumped() {
+fn windows_path_is_never_decoded_silently() {
     for path in [r"C:\build\x64", r"bin\x86\Debug", r"D:\x86", r"%PHP%\ext\xdebug.dll", r"\\server\share\x86"] {
-        assert!(warnings(&format!("key,value\na,{path}\n")).contains("--literal"), "{path}");
+        let table = format!("key,value\na,{path}\n");
+        assert!(rejections(&table, "").1.contains("--literal"), "{path}");
+        let object = serde_json::json!({ "key": "a", "value": path }).to_string();
+        for file in [&object, &format!("{CSV_HEAD}a,{path},\n")] {
+            let message = if path.contains("x64") { rejections(file, "").1 } else { warnings(file) };
+            assert!(message.contains("--literal"), "{file}");
+        }
         let record = Record { key: "a".into(), value: path.into(), ttl: None };
+        for file in [&table, &object] {
+            assert_eq!(read(file.as_bytes(), "--literal").unwrap()[0].1, Ok(record.clone()));
+        }
         for (format, head) in [(Format::Ndjson, ""), (Format::Csv, CSV_HEAD)] {
-            assert_eq!(warnings(&format!("{head}{}", line(format, &record))), "", "{path}");
+            let dump = format!("{head}{}", line(format, &record));
+            assert_eq!((pairs(dump.as_bytes(), "")[0].1.as_str(), warnings(&dump).as_str()), (path, ""));
         }
     }
-    for binary in [r"\x86", r"A\x86", r"a\x86\xff", r"caf\xe9", r"a\b\x0a"] {
-        assert_eq!(warnings(&format!("key,value\na,{binary}\n")), "", "{binary}");
+    for binary in [r"\x86", r"A\x86", r"a\x86\xff", r"caf\xe9", r"a\b\x0a", r"\x41\x00"] {
+        let dump = format!("{CSV_HEAD}a,{binary},\n");
+        assert_eq!((rejections(&dump, "").1, warnings(&dump)), Default::default(), "{binary}");
     }
+}
+
+#[test]
+fn escapes_in_csv_need_the_header_of_a_dump_or_an_option() {
+    for header in ["key,value,ttl_ms\n", "\u{feff}key,value,ttl_ms\r\n"] {
+        assert_eq!(pairs(format!("{header}a,\\x3d1,\n").as_bytes(), "")[0].1, "=1");
+    }
+    for file in ["key;value;ttl_ms\na;\\x3d1;\n", "key,value,ttl_ms,note\na,\\x3d1,,\n", "key,value\na,\\x3d1\n"] {
+        assert_eq!(rejections(file, "").0, [2], "{file}");
+        assert_eq!(pairs(file.as_bytes(), "--escaped")[0].1, "=1");
+    }
+    assert_eq!(pairs(br"a,C:\xampp\x+1", "--columns 1,2")[0].1, r"C:\xampp\x+1");
 }
 
 #[test]
