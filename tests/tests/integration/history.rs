@@ -35,6 +35,20 @@ fn past_revisions_survive_a_restart_until_they_are_compacted() {
 }
 
 #[test]
+fn retention_keeps_the_limit_that_is_not_named() {
+    let cluster = Cluster::with_nodes(1, &[]);
+    let enable = |options: &[&str]| {
+        let args = [&["history", "enable", "--json"], options].concat();
+        let status = eventually("history is enabled", || succeeds(cluster.cli(&args))).json();
+        json!([status["max_age_ms"], status["max_bytes"]])
+    };
+    assert_eq!(enable(&["--max-age", "2h"]), json!([7_200_000, 1 << 30]));
+    assert_eq!(enable(&["--max-size", "2MiB"]), json!([7_200_000, 2 << 20]));
+    assert_eq!(enable(&["--max-age", "3h"]), json!([10_800_000, 2 << 20]));
+    assert_eq!(enable(&[]), json!([10_800_000, 2 << 20]));
+}
+
+#[test]
 fn transactions_compare_read_ranges_and_nest() {
     let cluster = Cluster::start(&[]);
     eventually("a lease gets its ID", || succeeds(cluster.cli(&["lease", "grant", "1h", "--id", "700000"])));

@@ -38,12 +38,12 @@ enum Action {
     Show,
     /// Start keeping history, or change its retention
     Enable {
-        /// Compact revisions that are older than this
-        #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "1h")]
-        max_age: Duration,
-        /// Compact the oldest revisions when the history is larger than this
-        #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 20..=u64::MAX), default_value = "1GiB")]
-        max_size: u64,
+        /// Compact revisions that are older than this. Default: the current limit, at first 1h
+        #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+        max_age: Option<Duration>,
+        /// Compact the oldest revisions when the history is larger than this. Default: the current limit, at first 1GiB
+        #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 20..=u64::MAX))]
+        max_size: Option<u64>,
     },
     /// Stop keeping history, and delete it. A node with --etcd enables it again
     Disable,
@@ -55,16 +55,16 @@ enum Action {
 }
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: HistoryArgs) -> Outcome {
-    let command = match args.action {
-        None | Some(Action::Show) => None,
-        Some(Action::Enable { max_age, max_size }) => {
-            Some(HistoryCommand::Enable(Retention { age: max_age, bytes: max_size }))
-        }
-        Some(Action::Disable) => Some(HistoryCommand::Disable),
-        Some(Action::Compact { revision }) => Some(HistoryCommand::Compact(Revision(revision))),
-    };
     let status = connect::with_level(cluster, async |level| {
-        let Some(command) = command else { return level.history().await.map(Ok) };
+        let command = match args.action {
+            None | Some(Action::Show) => return level.history().await.map(Ok),
+            Some(Action::Enable { max_age, max_size }) => {
+                let Retention { age, bytes } = level.history().await?.map(|it| it.retention).unwrap_or_default();
+                HistoryCommand::Enable(Retention { age: max_age.unwrap_or(age), bytes: max_size.unwrap_or(bytes) })
+            }
+            Some(Action::Disable) => HistoryCommand::Disable,
+            Some(Action::Compact { revision }) => HistoryCommand::Compact(Revision(revision)),
+        };
         match level.change_history(command).await {
             Err(Error::Compacted { .. }) => level.history().await.map(Ok),
             Err(Error::SnapshotGone(revision)) => Ok(Err(revision)),
