@@ -26,6 +26,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[cfg(unix)]
 fn main() -> ExitCode {
+    if let Some(code) = commands::keeper::run_if_requested() {
+        return code;
+    }
     let cli = Cli::from_env().unwrap_or_else(|error| error.exit());
     if let Command::Serve(args) = &cli.command {
         serve::allocator::adapt_if_memory_is_tight(args);

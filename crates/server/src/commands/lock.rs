@@ -1,11 +1,6 @@
 //! `coracle lock` and `coracle elect`: hold a distributed lock or a leadership, and run a command meanwhile.
 
-use std::{
-    ffi::OsString,
-    os::unix::process::ExitStatusExt,
-    process::{self, ExitStatus},
-    time::Duration,
-};
+use std::{ffi::OsString, process::ExitStatus, time::Duration};
 
 use clap::Args;
 use coracle::level::{Election, Level, Lock, Revision};
@@ -13,7 +8,11 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{process_tree::ProcessTree, program};
+use super::{
+    keeper,
+    process_tree::{FORWARDED, ProcessTree, Signals, exit_like},
+    program,
+};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -29,6 +28,8 @@ const HELP: &str = "\
 COMMAND receives the fencing token in CORACLE_FENCING_TOKEN, and its exit code becomes this command's.
 If the lease is lost, COMMAND and, on Linux, all its descendants receive SIGTERM, and SIGKILL two seconds later.
 The exit code is then 3.
+SIGTERM and SIGINT stop COMMAND and its descendants. SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2 and SIGALRM are passed on to COMMAND.
+On Linux, if this process is killed, so are they.
 Without a COMMAND, the token is printed, and the lock or leadership is held until you press Ctrl-C.
 
 Examples:
@@ -136,38 +137,36 @@ impl HoldArgs {
         shutdown: &mut ShutdownRequest,
     ) -> Outcome<ExitStatus> {
         let failure = Failure::new(Code::NotHeld, "the lease was lost, so another client may have taken over");
-        let Some(mut command) = program::command(&self.command) else {
+        let Some(command) = program::command(&self.command) else {
             out::result(cluster, json!({ "token": token.0 }), token)?;
             return tokio::select! {
                 () = lost => Err(failure),
                 _ = shutdown.wait() => Ok(ExitStatus::default()),
             };
         };
-        let tree = ProcessTree::start(command.env("CORACLE_FENCING_TOKEN", token.to_string()))?;
+        let keeper = keeper::command(&self.command, cluster.json);
+        let has_keeper = keeper.is_some();
+        let tree = ProcessTree::start(keeper.unwrap_or(command).env("CORACLE_FENCING_TOKEN", token.to_string()))?;
+        // A keeper passes the signal on to all its descendants.
+        let terminate =
+            || if has_keeper { tree.signal_command(Signal::TERM) } else { _ = tree.signal_all(Signal::TERM) };
+        let mut forwarded = Signals::default();
+        forwarded.listen(&FORWARDED).inspect_err(|_| _ = tree.signal_all(Signal::KILL))?;
         let exited = tree.wait();
         tokio::pin!(lost, exited);
         loop {
             tokio::select! {
-                status = &mut exited => {
-                    return status.map_err(|error| Failure::io("could not wait for the command", &error));
-                }
+                status = &mut exited => return status,
                 // The lock stays held until the command and its descendants have exited.
-                _ = shutdown.wait() => tree.signal(Signal::TERM),
+                _ = shutdown.wait() => terminate(),
+                signal = forwarded.next() => tree.signal_command(signal),
                 () = &mut lost => break,
             }
         }
-        tree.signal(Signal::TERM);
+        terminate();
         if timeout(GRACE, &mut exited).await.is_err() {
-            tree.signal(Signal::KILL);
+            tree.signal_all(Signal::KILL);
         }
         Err(failure)
-    }
-}
-
-/// Exits with a command's code, or like a shell with 128 plus the signal that killed it.
-fn exit_like(status: ExitStatus) -> Outcome {
-    match status.code().or(status.signal().map(|signal| 128 + signal)) {
-        Some(0) | None => Ok(()),
-        Some(code) => process::exit(code),
     }
 }

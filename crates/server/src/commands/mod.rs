@@ -9,6 +9,7 @@ pub(crate) mod demo;
 mod encoding;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod keeper;
 pub(crate) mod keys;
 mod latency;
 pub(crate) mod lease;

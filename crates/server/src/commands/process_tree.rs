@@ -3,10 +3,12 @@
 //! A separate process group would be simpler, but it could not share the terminal with the rest of the shell job.
 
 use std::{
+    future::poll_fn,
     io,
     os::unix::process::ExitStatusExt,
     process::{Command, ExitStatus},
     sync::atomic::{AtomicBool, Ordering},
+    task::Poll,
     time::Duration,
 };
 
@@ -15,12 +17,39 @@ use rustix::{
     process::{self, Signal, WaitOptions, kill_process},
 };
 use sysinfo::{Pid, ProcessRefreshKind, ProcessStatus, ProcessesToUpdate, System};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{signal::unix, task::spawn_blocking, time::sleep};
 
 use super::program;
-use crate::common::exit::Outcome;
+use crate::common::exit::{Failure, Outcome};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Signals that would end this process, and are meant for the command. Listen for them only once the command has
+/// started, so that it still inherits those that are ignored, as under `nohup`.
+pub(super) const FORWARDED: [Signal; 5] = [Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM];
+
+/// The signals that this process handles.
+#[derive(Default)]
+pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    pub(super) fn listen(&mut self, signals: &[Signal]) -> Outcome {
+        for &signal in signals {
+            let stream = unix::signal(unix::SignalKind::from_raw(signal.as_raw()));
+            self.0.push((signal, stream.map_err(|error| Failure::io("could not install signal handlers", &error))?));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let mut streams = self.0.iter_mut();
+            let received = streams.find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
 
 /// A command and its descendants. A process can have only one tree, because the tree reaps all child processes.
 pub(super) struct ProcessTree {
@@ -39,19 +68,30 @@ impl ProcessTree {
         Ok(ProcessTree { command: program::start(command)?.id(), inherited, is_signaled: AtomicBool::new(false) })
     }
 
-    pub(super) fn signal(&self, signal: Signal) {
+    /// Signals the command and its descendants. Returns whether it could signal any.
+    pub(super) fn signal_all(&self, signal: Signal) -> bool {
+        self.send(signal, &descendants(&self.inherited))
+    }
+
+    /// Signals the command or, once that has exited, the descendants that it has left behind.
+    pub(super) fn signal_command(&self, signal: Signal) {
+        let running = descendants(&self.inherited);
+        let command = [Pid::from_u32(self.command)];
+        self.send(signal, if running.contains(&command[0]) { &command } else { &running });
+    }
+
+    fn send(&self, signal: Signal, pids: &[Pid]) -> bool {
         self.is_signaled.store(true, Ordering::Relaxed);
-        let running = descendants(&self.inherited).into_iter();
-        for pid in running.filter_map(|pid| process::Pid::from_raw(pid.as_u32().cast_signed())) {
-            // The process may have just exited, or belong to another user.
-            let _ = kill_process(pid, signal);
-        }
+        let pids = pids.iter().filter_map(|pid| process::Pid::from_raw(pid.as_u32().cast_signed()));
+        // A process may have just exited, or belong to another user.
+        pids.filter(|pid| kill_process(*pid, signal).is_ok()).count() > 0
     }
 
     /// Waits for the command and, if it was interrupted, for its descendants.
-    pub(super) async fn wait(&self) -> io::Result<ExitStatus> {
+    pub(super) async fn wait(&self) -> Outcome<ExitStatus> {
         let command = self.command;
-        let status = spawn_blocking(move || reap_until(command)).await.map_err(io::Error::other)??;
+        let status = spawn_blocking(move || reap_until(command)).await.map_err(io::Error::other).flatten();
+        let status = status.map_err(|error| Failure::io("could not wait for the command", &error))?;
         // A shell reports a child's SIGHUP, SIGINT, SIGQUIT, SIGKILL or SIGTERM as 128 plus the signal.
         let is_killed = matches!(status.code(), None | Some(129 | 130 | 131 | 137 | 143));
         while !descendants(&self.inherited).is_empty() {
@@ -62,6 +102,14 @@ impl ProcessTree {
             }
         }
         Ok(status)
+    }
+}
+
+/// Exits with a command's code, or like a shell with 128 plus the signal that killed it.
+pub(super) fn exit_like(status: ExitStatus) -> Outcome {
+    match status.code().or(status.signal().map(|signal| 128 + signal)) {
+        Some(0) | None => Ok(()),
+        Some(code) => std::process::exit(code),
     }
 }
 

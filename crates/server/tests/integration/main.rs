@@ -16,6 +16,8 @@ mod partial_failures;
 mod privacy;
 mod replacing;
 mod scripts;
+#[cfg(target_os = "linux")]
+mod signals;
 mod terminal;
 mod user_keys;
 #[cfg(target_os = "linux")]
@@ -25,4 +27,10 @@ mod volumes;
 #[test]
 fn open_files() {
     coracle_test_scope::skip("linux", "the tests use prlimit and /proc");
+}
+
+#[cfg(not(target_os = "linux"))]
+#[test]
+fn signals() {
+    coracle_test_scope::skip("linux", "the tests use /proc and the parent-death signal");
 }
