@@ -9,6 +9,7 @@ mod collections;
 mod damage;
 mod embedded;
 mod following;
+mod large_keys;
 mod moving;
 #[cfg(target_os = "linux")]
 mod open_files;

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use coracle::{
     StorageUrl,
     client::Credentials,
-    level::{LeaseId, Revision, Value, history::Record, machine::BackupWriter},
+    level::{LeaseId, Revision, Value, history::Record, machine::BackupWriter, store::Limits},
 };
 use coracle_etcd::{Code as StatusCode, Status, pb};
 use tempfile::NamedTempFile;
@@ -28,17 +28,21 @@ use crate::{
         exit::{Code, Failure, Outcome},
         out,
         parse::{self, HTTPS},
+        text,
     },
 };
 
 /// Keys per request. etcd counts the remaining range on every request.
 const PAGE_KEYS: i64 = 2000;
+/// Maximum number of a key's bytes in a message.
+const SHOWN_BYTES: usize = 200;
 /// Timeout for each etcd request, unless `--timeout` is set.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const HELP: &str = "\
 Stop etcd's writers first: the command copies one revision, and later writes are not included.
 Keys keep their revisions, versions and leases, and each lease starts with its full TTL. Users, roles and past revisions are not copied.
+A key over 4 KiB, or with a value over --max-value-size, is reported and skipped, and the exit code is 65.
 --credentials and the TLS options apply to etcd.
 
 Example:
@@ -69,21 +73,34 @@ enum Source {
         /// Name of the new cluster
         #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
         cluster: String,
+        /// Largest value that the new cluster's nodes will accept, as in `coracle serve`
+        #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 10..=4 << 20), default_value = "1.5MiB")]
+        max_value_size: u64,
     },
 }
 
 pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
-    let (addresses, storage, cluster) = match import.source {
-        Some(Source::Etcd { addresses, storage, cluster }) => (addresses, storage, cluster),
+    let (addresses, storage, cluster, max_value_size) = match import.source {
+        Some(Source::Etcd { addresses, storage, cluster, max_value_size }) => {
+            (addresses, storage, cluster, max_value_size)
+        }
         Some(Source::Redis(redis)) => return migrate::import_redis(args, &redis),
         None => return records::load(args, import.file).await,
     };
-    let file = copy(&mut open(args, &addresses)?).await?;
+    let value_bytes_max = usize::try_from(max_value_size).unwrap_or(usize::MAX);
+    let limits = Limits { value_bytes_max, batch_bytes_max: Limits::CEILING.batch_bytes_max, ..Limits::default() };
+    let (file, skipped) = copy(&mut open(args, &addresses)?, &limits).await?;
     let backup = file.path().display().to_string();
     let start = RevisionArgs::default();
     restore(args, RestoreArgs { backup, storage, cluster, start, ..RestoreArgs::default() }).await?;
     out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
-    Ok(())
+    if skipped == 0 {
+        return Ok(());
+    }
+    let skipped = text::count(skipped, "key was", "keys were");
+    Err(Failure::new(Code::Damaged, format!("{skipped} too large to copy")).hint(
+        "The new cluster has all other keys. To include values of up to 4MiB, import into an empty directory with --max-value-size, and pass that option to every node too.",
+    ))
 }
 
 fn failed(status: Status) -> Failure {
@@ -121,13 +138,15 @@ fn open(args: &ClusterArgs, addresses: &[String]) -> Outcome<Etcd> {
     Etcd::new(addresses, &options, login, timeout)
 }
 
-/// Writes all keys at the first page's revision to a temporary backup.
-async fn copy(etcd: &mut Etcd) -> Outcome<NamedTempFile> {
+/// Writes all keys at the first page's revision to a temporary backup. Also returns the number of keys that it has left
+/// out, because no client could write them again.
+async fn copy(etcd: &mut Etcd, limits: &Limits) -> Outcome<(NamedTempFile, u64)> {
     let mut response = etcd.range(page(Bytes::from_static(b"\0"), 0)).await.map_err(failed)?;
     let cannot_write = |error| Failure::io("cannot write a temporary file", &error);
     let revision = response.header.map_or(0, |header| header.revision);
     let mut file = NamedTempFile::new().map_err(cannot_write)?;
     let mut leases = BTreeSet::new();
+    let mut skipped = 0;
     let mut backup = BackupWriter::new(Revision(revision.unsigned_abs()));
     let bar = progress::bar("{bar:30} {pos}/{len} keys, {eta} left");
     bar.set_length(response.count.unsigned_abs());
@@ -135,12 +154,19 @@ async fn copy(etcd: &mut Etcd) -> Outcome<NamedTempFile> {
         let next =
             response.kvs.last().filter(|_| response.more).map(|last| Bytes::from([&last.key[..], b"\0"].concat()));
         for pb::KeyValue { key, create_revision, mod_revision, version, value, lease } in response.kvs {
+            bar.inc(1);
+            if let Err(error) = limits.check_lengths([(&key[..], value.len())].into_iter()) {
+                let shown = text::line(&key[..key.len().min(SHOWN_BYTES)]);
+                let more = if key.len() > SHOWN_BYTES { "…" } else { "" };
+                bar.suspend(|| out::message(format_args!("skipped key \"{shown}{more}\": {error}")));
+                skipped += 1;
+                continue;
+            }
             let lease = Some(LeaseId(lease.cast_unsigned())).filter(|_| lease != 0);
             leases.extend(lease);
             let [created, modified] = [create_revision, mod_revision].map(|it| Revision(it.unsigned_abs()));
             let value = Value { value, created, modified, version: version.unsigned_abs() };
             file.write_all(&backup.add(&Record { key, value, lease })).map_err(cannot_write)?;
-            bar.inc(1);
         }
         let Some(next) = next else { break };
         response = etcd.range(page(next, revision)).await.map_err(failed)?;
@@ -159,5 +185,5 @@ async fn copy(etcd: &mut Etcd) -> Outcome<NamedTempFile> {
     etcd.confirm().await.map_err(failed)?;
     bar.finish_and_clear();
     file.write_all(&backup.finish(&ttls)).map_err(cannot_write)?;
-    Ok(file)
+    Ok((file, skipped))
 }
