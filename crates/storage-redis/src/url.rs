@@ -66,7 +66,10 @@ fn read_password(path: &Path) -> io::Result<String> {
     File::open(path)?.take(PASSWORD_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     let text = str::from_utf8(&bytes).ok().filter(|_| bytes.len() as u64 <= PASSWORD_BYTES_MAX);
     // Windows editors add a byte order mark.
-    let line = text.map(|text| text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']));
+    let line = text.map(|text| {
+        let text = text.trim_start_matches('\u{feff}');
+        text.split_once(['\r', '\n']).filter(|(_, rest)| rest.trim().is_empty()).map_or(text, |(first, _)| first)
+    });
     let password = line.filter(|line| !line.is_empty() && !line.contains(['\r', '\n', '\0']));
     let is_doubtful = |it: &str| it.trim() != it || it.contains(|it: char| it.is_whitespace() && !it.is_ascii());
     if password.is_some_and(is_doubtful) {
@@ -511,7 +514,7 @@ mod tests {
             fs::write(&file, content).unwrap();
             url.with_password_read().map(|url| url.login.password.unwrap()).map_err(|error| error.to_string())
         };
-        for content in ["a b", "a b\n", "\u{feff}a b\r\n\r\n"] {
+        for content in ["a b", "a b\n", "a b\n  \n", "\u{feff}a b\r\n\r\n"] {
             assert_eq!(read(content.as_bytes()).as_deref(), Ok("a b"));
         }
         for content in [&b"\n"[..], b"hunter2\nb", b"\xff\xfea\0", b"a\0b\0", &[b'a'; 4097]] {
