@@ -68,7 +68,7 @@ impl Destination {
 
 /// Checks that a backup at `index` may be saved at `path`. This blocks.
 ///
-/// A job that reaches a wiped node or the wrong cluster would otherwise destroy the backups that are about to be needed.
+/// A job that reaches a wiped node or the wrong cluster would otherwise destroy the backups that are needed next.
 ///
 /// # Errors
 /// Fails unless `path` is vacant, or holds a backup with at most that index.

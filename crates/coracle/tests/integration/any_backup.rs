@@ -468,6 +468,10 @@ mod on_disk {
 
 #[tokio::test]
 async fn backup_replaces_only_an_older_backup() {
+    use std::fs;
+
+    use coracle::BackupError;
+
     let folder = tempfile::tempdir().unwrap();
     for (number, state) in STATES.into_iter().enumerate() {
         let file = folder.path().join(number.to_string());

@@ -1,7 +1,7 @@
 //! A second process between `coracle lock` and its command, which kills the command once `coracle lock` is gone.
 //!
-//! A parent-death signal on the command itself would spare its descendants, such as the steps of a shell script. Setting
-//! one between `fork` and `exec` would also take unsafe code.
+//! A parent-death signal on the command itself would spare its descendants, such as the steps of a shell script.
+//! Setting one between `fork` and `exec` would also take unsafe code.
 
 use std::{
     env,

@@ -38,8 +38,8 @@ fn escapes(text: &str) -> impl Iterator<Item = Option<u8>> {
     })
 }
 
-/// Returns whether a text has both plain and escaped letters or digits. A dump escapes none of them, and a simple script
-/// escapes all.
+/// Returns whether a text has both plain and escaped letters or digits. A dump escapes none of them, and a simple
+/// script escapes all.
 fn escapes_only_some_letters(text: &str) -> bool {
     let escaped = escapes(text).flatten().filter(u8::is_ascii_alphanumeric).count();
     escaped > 0 && escaped < text::bytes(text).iter().filter(|byte| byte.is_ascii_alphanumeric()).count()
