@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Expiry, Limits, Outcome, Result, Revision, Step, StepResult, Transaction, User};
+use crate::api::{Expiry, Limits, Outcome, Result, Revision, Step, StepResult, Transaction, User, limits::within};
 
 /// One operation in a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,9 +76,11 @@ impl Limits {
     #[doc(hidden)]
     #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `check_call`"))]
     pub fn check(&self, txn: &Txn) -> Result<()> {
-        self.check_lengths(txn.ops.iter().map(|op| match op {
-            Op::Put { key, value } => (&key[..], value.len()),
-            Op::Delete { key } | Op::Increment { key, .. } => (&key[..], 0),
+        within("batch_ops_max", self.batch_ops_max, txn.ops.len())?;
+        self.check_fields(txn.ops.iter().map(|op| match op {
+            Op::Put { key, value } => ((&key[..], key.len(), value.len()), true),
+            Op::Increment { key, .. } => ((&key[..], key.len(), 0), true),
+            Op::Delete { key } => ((&key[..], key.len(), 0), false),
         }))
     }
 }

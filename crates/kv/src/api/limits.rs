@@ -25,7 +25,8 @@ pub const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// [`Limits::CEILING`] when they apply the write, because a node's configuration must not change what a log entry does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum key size. Default: 4 KiB. The elements of Redis collections are limited only by the ceiling.
+    /// Maximum key size. Default: 4 KiB. Only the ceiling limits the elements of Redis collections, and the keys that a
+    /// write merely reads or deletes, so that a key from a restore or from a node with a higher limit can be removed.
     pub key_bytes_max: usize,
     /// Maximum value size. Default: 1.5 MiB.
     pub value_bytes_max: usize,
@@ -117,7 +118,7 @@ impl Limits {
         effects.patches.iter().try_for_each(|patch| within("value_bytes_max", self.value_bytes_max, patch.end()))?;
         for (key, effect) in &effects.writes {
             // An element's row contains its collection's key and its own name.
-            let limits = if is_client_key(key) { self } else { &Limits::CEILING };
+            let limits = if is_client_key(key) && *effect != Effect::Delete { self } else { &Limits::CEILING };
             within("key_bytes_max", limits.key_bytes_max, key.len())?;
             if let Effect::Put(value, _) = effect {
                 // Heads and events contain keys and element names, whose sizes have limits of their own.
@@ -147,7 +148,11 @@ impl Limits {
         let steps = transaction.then.len() + transaction.otherwise.len();
         within("batch_ops_max", self.batch_ops_max, transaction.all_conditions().count() + steps)?;
         [&transaction.then, &transaction.otherwise].into_iter().try_for_each(|steps| check_nesting(steps, 0))?;
-        self.check_fields(fields(transaction).flatten())?;
+        let may_store = |step| !matches!(step, &(Step::Get(_) | Step::Range(_) | Step::Delete(_) | Step::Clear { .. }));
+        let steps = transaction.then.iter().chain(&transaction.otherwise);
+        let stored = transaction.all_conditions().map(|_| false).chain(steps.map(may_store));
+        let fields = fields(transaction).zip(stored);
+        self.check_fields(fields.flat_map(|(fields, is_stored)| fields.map(|field| (field, is_stored))))?;
         expiries(transaction).try_for_each(|expiry| match expiry {
             Expiry::After(ttl) => check_duration("ttl", ttl, TTL_MAX),
             Expiry::Never | Expiry::Lease(_) | Expiry::Keep | Expiry::At(_) => Ok(()),
@@ -158,13 +163,15 @@ impl Limits {
     #[doc(hidden)]
     pub fn check_lengths<'a>(&self, ops: impl ExactSizeIterator<Item = (&'a [u8], usize)>) -> Result<()> {
         within("batch_ops_max", self.batch_ops_max, ops.len())?;
-        self.check_fields(ops.map(|(key, value)| (key, key.len(), value)))
+        self.check_fields(ops.map(|(key, value)| ((key, key.len(), value), true)))
     }
 
-    fn check_fields<'a>(&self, fields: impl Iterator<Item = Field<'a>>) -> Result<()> {
+    /// Checks fields, each with whether its key may be stored.
+    pub(super) fn check_fields<'a>(&self, fields: impl Iterator<Item = (Field<'a>, bool)>) -> Result<()> {
         let mut bytes = 0;
-        for (start, key, value) in fields {
-            within("key_bytes_max", self.key_bytes_max_for(start), key)?;
+        for ((start, key, value), is_stored) in fields {
+            let limits = if is_stored { self } else { &Limits::CEILING };
+            within("key_bytes_max", limits.key_bytes_max_for(start), key)?;
             within("value_bytes_max", self.value_bytes_max, value)?;
             bytes += key + value;
         }
@@ -325,11 +332,34 @@ mod tests {
     #[test]
     fn error_names_the_exceeded_limit() {
         assert_eq!(exceeded(vec![put(4097, 0)]), "key_bytes_max");
-        assert_eq!(exceeded(vec![Op::Delete { key: vec![0; 4097].into() }]), "key_bytes_max");
+        assert_eq!(exceeded(vec![Op::Delete { key: vec![0; (64 << 10) + 1].into() }]), "key_bytes_max");
         assert_eq!(exceeded(vec![Op::Increment { key: vec![0; 4097].into(), by: 1 }]), "key_bytes_max");
         assert_eq!(exceeded(vec![put(1, (3 << 19) + 1)]), "value_bytes_max");
         assert_eq!(exceeded(vec![put(1, 1 << 20); 4]), "batch_bytes_max");
         assert_eq!(exceeded(vec![put(1, 0); 10_001]), "batch_ops_max");
+    }
+
+    #[test]
+    fn key_above_the_limit_can_be_deleted_but_not_written() {
+        let key = Bytes::from(vec![b'k'; 5000]);
+        let is_accepted = |step: Step| {
+            let conditional = Transaction {
+                conditions: vec![Condition::exists(&key)],
+                then: vec![step.clone()],
+                otherwise: Vec::new(),
+            };
+            let limits = Limits::default();
+            [
+                limits.check_call(&Call::write(vec![step], None)).is_ok(),
+                limits.check_update(&WriteRequest::Transaction(conditional)).is_ok(),
+            ]
+        };
+        for step in [Step::del(&key), Step::get(&key), Step::clear(KeyRange::prefix(&key))] {
+            assert_eq!(is_accepted(step), [true; 2]);
+        }
+        for step in [Step::put(&key, ""), Step::increment(&key, 1)] {
+            assert_eq!(is_accepted(step), [false; 2]);
+        }
     }
 
     #[test]

@@ -40,3 +40,18 @@ fn import_from_etcd_names_and_skips_what_no_client_could_write() {
         assert_eq!(Served::start(&["--storage", &storage]).ok(&["scan", "--keys"]), expected);
     }
 }
+
+#[test]
+fn restored_keys_above_the_limits_can_be_deleted() {
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup").display().to_string();
+    let runtime = Runtime::new().unwrap();
+    runtime.block_on(async { start_source().await.backup().await.unwrap().save(&backup).await.unwrap() });
+    let storage = format!("file:{}", folder.path().join("data").display());
+    assert_eq!(run(&["restore", &backup, "--storage", &storage]).0, 0);
+    let node = Served::start(&["--storage", &storage]);
+    assert_eq!(node.run(&["put", &long_key(), "new"]).0, 77);
+    node.ok(&["del", &long_key()]);
+    node.ok(&["del", "large"]);
+    assert_eq!(node.ok(&["scan", "--keys"]), "small\n");
+}

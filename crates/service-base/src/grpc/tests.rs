@@ -330,7 +330,7 @@ async fn errors_of_the_store_reach_the_client_unchanged() {
     client.commit(Txn { ops: vec![Op::Put { key: bytes("n"), value: bytes("x") }] }, None).await.unwrap();
     let increment = Txn { ops: vec![Op::Increment { key: bytes("n"), by: 1 }] };
     assert_eq!(client.commit(increment, None).await, Err(Error::NotAnInteger { key: "n".to_owned() }));
-    let long = Txn { ops: vec![Op::Delete { key: Bytes::from(vec![b'k'; 5000]) }] };
+    let long = Txn { ops: vec![Op::Increment { key: Bytes::from(vec![b'k'; 5000]), by: 1 }] };
     let error = client.commit(long, None).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded { max: 4096, got: 5000, .. }), "{error:?}");
 }
