@@ -7,12 +7,13 @@ use bytes::Bytes;
 use crate::{
     Error, Item, Kind, Limits,
     input::{Input, Result},
-    value::{self, ARRAY, REDIS_8_6, REDIS_8_8, is_redis_since},
+    value::{self, ARRAY, REDIS_8_6, REDIS_8_8, REDIS_8_10, is_redis_since},
 };
 
 const MODULE_VALUE: u8 = 7;
 /// An access statistic that only Redis Enterprise writes.
 const RAM_RECENCY: u8 = 107;
+const HASH_TEMPLATE: u8 = 0xf2;
 pub(crate) const KEY_METADATA: u8 = 0xf3;
 const SLOT_SIZES: u8 = 0xf4;
 pub(crate) const FUNCTION: u8 = 0xf5;
@@ -59,6 +60,8 @@ pub struct Reader<R> {
     input: Input<R>,
     database: u64,
     stream_database: Option<u64>,
+    is_aof_base: bool,
+    is_shard: bool,
     /// The type of the value that comes next.
     unread: Option<u8>,
 }
@@ -75,7 +78,7 @@ impl<R: Read> Reader<R> {
         let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
         let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
         input.version = value::check_version(version.ok_or(Error::NotRdb)?)?;
-        Ok(Reader { input, database: 0, stream_database: None, unread: None })
+        Ok(Reader { input, database: 0, stream_database: None, is_aof_base: false, is_shard: false, unread: None })
     }
 
     /// Returns the database that is selected in the replication stream after this snapshot, once that has been read.
@@ -83,6 +86,18 @@ impl<R: Read> Reader<R> {
     /// A replica forwards its master's stream as it is, so that stream need not start with `SELECT`.
     pub fn stream_database(&self) -> Option<u64> {
         self.stream_database
+    }
+
+    /// Returns whether the file starts an append-only log, and so lacks the later writes. That is known after the first
+    /// part.
+    pub fn is_aof_base(&self) -> bool {
+        self.is_aof_base
+    }
+
+    /// Returns whether the parts so far show that a shard of a Redis Cluster has written the file. Before Redis 7.4,
+    /// nothing does.
+    pub fn is_shard(&self) -> bool {
+        self.is_shard
     }
 
     /// Returns how many of the IDs with which `XADD IDMP` recognizes retries have been skipped so far.
@@ -108,13 +123,20 @@ impl<R: Read> Reader<R> {
                 FREQUENCY => _ = input.byte()?,
                 IDLE_TIME | RAM_RECENCY => _ = input.length()?,
                 DATABASE_SIZES => _ = (input.length()?, input.length()?),
-                SLOT_SIZES => _ = (input.length()?, input.length()?, input.length()?),
+                SLOT_SIZES => {
+                    _ = (input.length()?, input.length()?, input.length()?);
+                    self.is_shard = true;
+                }
                 AUX => {
                     let (name, value, _) = (input.string()?, input.string()?, input.skipped.take());
                     if name == "repl-stream-db" {
                         self.stream_database = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
                     }
+                    self.is_aof_base |= name == "aof-base" && value != "0";
+                    // Valkey's form of `SLOT_SIZES`.
+                    self.is_shard |= name == "slot-info";
                 }
+                HASH_TEMPLATE if is_redis_since(REDIS_8_10, input.version) => input.define_template()?,
                 FUNCTION => break Part::Function(input.string()?),
                 MODULE_DATA => break Part::Module(skip_module(input)?, None),
                 MODULE_VALUE => {

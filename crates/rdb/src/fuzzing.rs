@@ -3,6 +3,8 @@
 use crate::{
     Error, Item, Kind, Limits, Part, Payload, Reader, Value,
     input::{CHECKSUM, Result},
+    packed::Listpack,
+    template::{PACKED_WITH_ID, PACKED_WITH_NAMES, PLAIN_WITH_ID, PLAIN_WITH_NAMES},
 };
 
 pub(crate) const LIMITS: Limits = Limits { string_bytes_max: 1 << 16, groups_bytes_max: 1 << 16 };
@@ -14,6 +16,40 @@ pub(crate) const SAMPLES: [&[u8]; 5] = [
     include_bytes!("../samples/redis-8.6.rdb"),
     include_bytes!("../samples/redis-8.8.rdb"),
 ];
+
+/// Returns the hash `age 3 name Rex` in each of Redis 8.10's compact forms, with its type. The last two refer to the
+/// template in [`compact_file`].
+pub(crate) fn compact_hashes() -> [(u8, Vec<u8>); 6] {
+    let packed = |id: Option<i64>, words: [&str; 2]| {
+        let mut listpack = Listpack::default();
+        id.into_iter().for_each(|id| listpack.integer(id));
+        words.iter().for_each(|word| listpack.string(word.as_bytes()));
+        let bytes = listpack.finish();
+        [vec![bytes.len() as u8], bytes].concat()
+    };
+    let packed_names = &[&[0][..], &packed(None, ["age", "name"])].concat()[..];
+    let plain_names = &b"\x01\x02\x03age\x04name"[..];
+    let packed_values = &packed(Some(7), ["3", "Rex"])[..];
+    let plain_values = &b"\xc0\x03\x03Rex"[..];
+    [
+        (PACKED_WITH_NAMES, [packed_names, packed_values].concat()),
+        (PACKED_WITH_NAMES, [plain_names, packed_values].concat()),
+        (PLAIN_WITH_NAMES, [packed_names, plain_values].concat()),
+        (PLAIN_WITH_NAMES, [plain_names, plain_values].concat()),
+        (PACKED_WITH_ID, packed_values.to_vec()),
+        (PLAIN_WITH_ID, [&[7], plain_values].concat()),
+    ]
+}
+
+/// Returns a file with all [`compact_hashes`]. Unlike the samples, it does not come from a real server.
+pub(crate) fn compact_file() -> Vec<u8> {
+    let mut file = b"REDIS0015\xf2\x07\x02\x03age\x04name".to_vec();
+    for (key, (tag, value)) in (b'a'..).zip(compact_hashes()) {
+        file.extend([tag, 1, key].into_iter().chain(value));
+    }
+    file.push(0xff);
+    with_checksum(&file)
+}
 
 /// Reads a file up to its first error.
 ///
@@ -29,7 +65,7 @@ pub fn file(data: &[u8]) {
 
 /// Returns the seed corpus for [`file()`].
 pub fn file_seeds() -> Vec<Vec<u8>> {
-    SAMPLES.map(<[u8]>::to_vec).into()
+    SAMPLES.into_iter().map(<[u8]>::to_vec).chain([compact_file()]).collect()
 }
 
 /// Returns payloads of each type, without their checksums.
@@ -38,7 +74,9 @@ pub fn value_seeds() -> Vec<Vec<u8>> {
         (Part::Function(source), _) => Some(crate::dump_functions(&[source])),
         (_, value) => Option::<Value>::map(value, |value| value.dump()),
     };
-    records(SAMPLES[1]).0.into_iter().filter_map(payload).map(|payload| payload[..payload.len() - 8].to_vec()).collect()
+    let dumped = records(SAMPLES[1]).0.into_iter().filter_map(payload);
+    let compact = compact_hashes().map(|(tag, value)| [&[tag], &value[..], b"\x0f\x00"].concat());
+    dumped.map(|payload| payload[..payload.len() - 8].to_vec()).chain(compact).collect()
 }
 
 /// Appends a payload's checksum.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
-use crate::{Error, Limits};
+use crate::{Error, Limits, template::Templates};
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -29,6 +29,7 @@ pub(crate) struct Input<R> {
     pub(crate) stream_bytes_max: u64,
     /// The number of idempotency IDs that were skipped in streams.
     pub(crate) idempotency_ids: u64,
+    pub(crate) templates: Templates,
 }
 
 impl<R: Read> Input<R> {
@@ -41,6 +42,7 @@ impl<R: Read> Input<R> {
             skipped: None,
             stream_bytes_max: u64::MAX,
             idempotency_ids: 0,
+            templates: Templates::default(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Reads the RDB files of Redis and Valkey, and reads and writes the payloads of `DUMP` and `FUNCTION DUMP`.
 //!
-//! The readers accept RDB versions 5 to 14 (Redis 8.8) and 80 (Valkey 9.0). They pass a value on one [`Item`] at a
+//! The readers accept RDB versions 5 to 15 (Redis 8.10) and 80 (Valkey 9.0). They pass a value on one [`Item`] at a
 //! time, so their memory does not depend on the size of a file or a collection.
 //!
 //! ```
@@ -26,6 +26,7 @@ mod model;
 mod packed;
 mod payload;
 mod stream;
+mod template;
 #[cfg(test)]
 mod tests;
 mod value;

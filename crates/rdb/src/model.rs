@@ -12,7 +12,7 @@ pub enum Error {
     #[error("not an RDB file")]
     NotRdb,
     /// A newer server, or one before Redis 2.6, has written the input.
-    #[error("unsupported RDB version {0}: expected 5 to 14 from Redis, or 80 from Valkey")]
+    #[error("unsupported RDB version {0}: expected 5 to 15 from Redis, or 80 from Valkey")]
     Version(u16),
     /// The input contains an unknown value type or opcode, which cannot be skipped.
     #[error("unsupported RDB type {0}")]
@@ -39,7 +39,7 @@ pub enum Error {
 pub struct Limits {
     /// Maximum size of a key, a string, an element, or a block of packed elements.
     pub string_bytes_max: usize,
-    /// Maximum memory for one stream's consumer groups.
+    /// Maximum memory for one stream's consumer groups, and for a file's hash templates.
     pub groups_bytes_max: usize,
 }
 

@@ -68,7 +68,13 @@ pub fn read_functions<E: From<Error>>(
 }
 
 fn open(payload: &[u8], limits: Limits) -> Result<Input<&[u8]>> {
-    let checked = payload.split_last_chunk().filter(|(rest, sum)| CHECKSUM.checksum(rest).to_le_bytes() == **sum);
-    let (body, version) = checked.and_then(|(rest, _)| rest.split_last_chunk()).ok_or(Error::Checksum)?;
-    Ok(Input::new(body, u16::from_le_bytes(*version), limits))
+    let (rest, sum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
+    let (body, version) = rest.split_last_chunk().ok_or(Error::Checksum)?;
+    let version = u16::from_le_bytes(*version);
+    // Redis 8.10 replicates `HIMPORT` as `RESTORE`, with zero for the checksum.
+    let is_omitted = *sum == [0; 8] && value::is_redis_since(value::REDIS_8_10, version);
+    if !is_omitted && CHECKSUM.checksum(rest).to_le_bytes() != *sum {
+        return Err(Error::Checksum);
+    }
+    Ok(Input::new(body, version, limits))
 }

@@ -116,16 +116,16 @@ fn reader_continues_after_a_module_and_an_oversized_value() {
 
 #[test]
 fn newer_version_is_named() {
-    assert!(matches!(records(b"REDIS0015\xff").1, Err(Error::Version(15))));
+    assert!(matches!(records(b"REDIS0016\xff").1, Err(Error::Version(16))));
     assert!(matches!(records(b"VALKEY081\xff").1, Err(Error::Version(81))));
 }
 
 #[test]
 fn every_truncation_and_every_changed_byte_is_an_error() {
-    for file in SAMPLES {
+    for file in fuzzing::file_seeds() {
         for at in 0..file.len() {
             assert!(records(&file[..at]).1.is_err());
-            let mut changed = file.to_vec();
+            let mut changed = file.clone();
             changed[at] ^= 1 << (at % 8);
             assert!(records(&changed).1.is_err(), "byte {at}");
             fuzzing::file(&changed);
@@ -163,4 +163,32 @@ fn opcodes_before_a_key_keep_its_deadline() {
         matches!(&parts[..], [(Part::AnnotatedKey(key, _), _), (Part::Key(..), _)] if key.expires_at == Some(1000))
     );
     assert!(matches!(Reader::open(&file[..], LIMITS).unwrap().record(), Err(Error::Type(0xf3))));
+}
+
+#[test]
+fn compact_hashes_are_read_in_every_form() {
+    let expected = Some(hash("age 3 name Rex", &[None, None]));
+    let (parts, result) = records(&fuzzing::compact_file());
+    result.unwrap();
+    assert_eq!(Vec::from_iter(parts.into_iter().map(|(_, value)| value)), vec![expected.clone(); 6]);
+    for (at, (tag, value)) in fuzzing::compact_hashes().into_iter().enumerate() {
+        let body = [&[tag], &value[..], b"\x0f\x00"].concat();
+        for payload in [with_checksum(&body), [&body[..], &[0; 8]].concat()] {
+            let read = Payload::open(&payload, LIMITS).and_then(fuzzing::read);
+            // A payload has no templates to refer to.
+            assert_eq!(read.ok(), (at < 4).then(|| expected.clone()));
+        }
+    }
+    assert!(matches!(Payload::open(b"\x00\x01v\x0a\x00\0\0\0\0\0\0\0\0", LIMITS), Err(Error::Checksum)));
+}
+
+#[test]
+fn hash_templates_are_checked_and_limited() {
+    let read = |body: &[u8]| records(&with_checksum(&[b"REDIS0015", body, b"\xff"].concat())).1;
+    let surplus_value = [&b"\xf2\x07\x01\x01a\x1e\x01k"[..], &fuzzing::compact_hashes()[4].1].concat();
+    for body in [&b"\xf2\x00\x00"[..], b"\xf2\x00\x01\x01a\xf2\x00\x01\x01b", b"\x1f\x01k\x02", &surplus_value] {
+        assert!(matches!(read(body), Err(Error::Invalid("hash template"))), "{body:?}");
+    }
+    let many: Vec<u8> = (0..1000_u16).flat_map(|id| [0xf2, 0x40 | (id >> 8) as u8, id as u8, 1, 0]).collect();
+    assert!(matches!(read(&many), Err(Error::TooLarge(_))));
 }

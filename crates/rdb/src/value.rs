@@ -8,6 +8,7 @@ use crate::{
     Error, Field, Item, Kind,
     input::{Input, Result},
     packed::{Format, Packed},
+    template::{PACKED_WITH_NAMES, PLAIN_WITH_ID},
 };
 
 pub(crate) const STRING: u8 = 0;
@@ -39,13 +40,14 @@ pub(crate) const ARRAY: u8 = 28;
 pub(crate) const REDIS_7_4: u16 = 12;
 pub(crate) const REDIS_8_6: u16 = 13;
 pub(crate) const REDIS_8_8: u16 = 14;
+pub(crate) const REDIS_8_10: u16 = 15;
 pub(crate) const VALKEY_VERSION: u16 = 80;
 
 pub(crate) type Sink<'a, E> = &'a mut dyn FnMut(Item) -> Result<(), E>;
 
 pub(crate) fn check_version(version: u16) -> Result<u16> {
     // Older files have no checksum.
-    if matches!(version, 5..=REDIS_8_8 | VALKEY_VERSION) { Ok(version) } else { Err(Error::Version(version)) }
+    if matches!(version, 5..=REDIS_8_10 | VALKEY_VERSION) { Ok(version) } else { Err(Error::Version(version)) }
 }
 
 pub(crate) fn is_redis_since(first: u16, version: u16) -> bool {
@@ -64,6 +66,7 @@ pub(crate) fn kind(tag: u8, version: u16) -> Result<Kind> {
         STREAM | STREAM_WITH_COUNTERS | STREAM_WITH_ACTIVITY => Kind::Stream,
         STREAM_WITH_PRODUCERS if is_redis_since(REDIS_8_6, version) => Kind::Stream,
         STREAM_WITH_RELEASES if is_redis_since(REDIS_8_8, version) => Kind::Stream,
+        PACKED_WITH_NAMES..=PLAIN_WITH_ID if is_redis_since(REDIS_8_10, version) => Kind::Hash,
         _ => return Err(Error::Type(tag)),
     })
 }
@@ -76,6 +79,7 @@ impl<R: Read> Input<R> {
             STREAM | STREAM_WITH_COUNTERS | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_RELEASES => {
                 self.stream(tag, sink)
             }
+            PACKED_WITH_NAMES..=PLAIN_WITH_ID => self.compact_hash(tag, sink),
             STRING => self.item(tag, earliest, sink),
             LIST_OF_ZIPLISTS => (0..self.length()?).try_for_each(|_| self.packed(tag, Format::Ziplist, sink)),
             LIST_OF_LISTPACKS => (0..self.length()?).try_for_each(|_| match self.length()? {
