@@ -1,7 +1,8 @@
 //! Bitmap commands. A bitmap is a string, whose first bit is the highest bit of its first byte.
 
-use std::ops::Range;
+use std::ops::{BitAnd, BitOr, BitXor, Range};
 
+use bytes::Bytes;
 use coracle_kv::Expiry;
 
 use super::{Arguments, Keys, Outcome, Spec, keys, strings::padded};
@@ -142,12 +143,24 @@ fn bitop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let name = args.option().unwrap_or_default();
     let target = args.word()?;
     let sources = args.rest();
-    let (neutral, combine): (u8, fn(u8, u8) -> u8) = match &*name {
-        "AND" => (0xff, |one, other| one & other),
-        "OR" => (0, |one, other| one | other),
-        "XOR" => (0, |one, other| one ^ other),
-        "NOT" if sources.len() == 1 => (0, |_, other| !other),
-        "NOT" => return Err(Reply::error("ERR BITOP NOT must be called with a single source key.").into()),
+    let combine: fn(u8, &mut dyn Iterator<Item = u8>) -> u8 = match &*name {
+        "NOT" if sources.len() > 1 => {
+            return Err(Reply::error("ERR BITOP NOT must be called with a single source key.").into());
+        }
+        "DIFF" | "DIFF1" | "ANDOR" if sources.len() < 2 => {
+            return Err(Reply::error(format!("ERR BITOP {name} must be called with at least two source keys.")).into());
+        }
+        "AND" => |first, others| others.fold(first, u8::bitand),
+        "OR" => |first, others| others.fold(first, u8::bitor),
+        "XOR" => |first, others| others.fold(first, u8::bitxor),
+        "NOT" => |first, _| !first,
+        "DIFF" => |first, others| first & !others.fold(0, u8::bitor),
+        "DIFF1" => |first, others| !first & others.fold(0, u8::bitor),
+        "ANDOR" => |first, others| first & others.fold(0, u8::bitor),
+        "ONE" => |first, others| {
+            let (any, several) = others.fold((first, 0), |(any, several), byte| (any | byte, several | any & byte));
+            any & !several
+        },
         _ => return Err(error::syntax().into()),
     };
     let sources = sources.iter().map(|key| Ok(db.string(key)?.unwrap_or_default())).collect::<Result<Vec<_>>>()?;
@@ -157,12 +170,11 @@ fn bitop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         return Ok(Reply::Integer(0));
     }
     db.spend(len.saturating_mul(sources.len()))?;
-    let mut result = vec![neutral; len];
-    for source in sources {
-        for (at, byte) in result.iter_mut().enumerate() {
-            *byte = combine(*byte, source.get(at).copied().unwrap_or(0));
-        }
-    }
+    let combine_at = |at| {
+        let mut bytes = sources.iter().map(|source: &Bytes| source.get(at).copied().unwrap_or(0));
+        combine(bytes.next().unwrap_or(0), &mut bytes)
+    };
+    let result: Vec<u8> = (0..len).map(combine_at).collect();
     db.set_string(target, result, Expiry::Never)?;
     db.notify(b'$', "set", target);
     Ok(Reply::count(len))

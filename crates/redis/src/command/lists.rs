@@ -24,6 +24,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("linsert", 5, Keys::ONE, linsert),
     Spec::read("llen", 2, Keys::ONE, llen),
     Spec::write("lmove", 5, Keys::TWO, lmove),
+    Spec::write("lmovem", -5, Keys::TWO, lmovem),
     Spec::write("lmpop", -4, Keys::Counted(1), lmpop),
     Spec::write("lpop", -2, Keys::ONE, pop),
     Spec::read("lpos", -3, Keys::ONE, lpos),
@@ -195,16 +196,61 @@ fn blmove(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 fn move_element(db: &mut Db<'_>, mut source: List, target: &Bytes, (from, to): (End, End)) -> Outcome {
     let Some(element) = source.pop(db, from)? else { return Ok(Reply::Null) };
+    push_moved(db, source, target, (from, to), slice::from_ref(&element))?;
+    Ok(Reply::Bulk(element))
+}
+
+/// Pushes the elements that were popped from `source`, and saves both lists.
+fn push_moved(
+    db: &mut Db<'_>,
+    mut source: List,
+    target: &Bytes,
+    (from, to): (End, End),
+    moved: &[Bytes],
+) -> Result<()> {
     if source.name() == target {
-        source.push(db, to, element.clone())?;
+        moved.iter().try_for_each(|element| source.push(db, to, element.clone()))?;
         db.notify(b'l', push_event(to), target);
     } else {
         let mut target = List::open_or_create(db, target)?;
-        target.push(db, to, element.clone())?;
+        moved.iter().try_for_each(|element| target.push(db, to, element.clone()))?;
         save(db, target, push_event(to))?;
     }
-    save(db, source, pop_event(from))?;
-    Ok(Reply::Bulk(element))
+    save(db, source, pop_event(from))
+}
+
+/// Moves several elements. All are popped before the first is pushed, even within one list.
+fn lmovem(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let source = args.word()?;
+    let target = args.word()?;
+    let (from, to) = parse_ends(&mut args)?;
+    let is_exact = args.accept("exactly");
+    let has_count = is_exact || args.accept("count");
+    let count = if has_count { args.at_least(1, "ERR count should be greater than 0")? } else { 1 };
+    let keeps_order = has_count && !args.accept("obo");
+    if keeps_order && !args.accept("bulk") {
+        return Err(error::syntax().into());
+    }
+    args.end()?;
+    let needed = if is_exact { count } else { 1 };
+    let Some(mut source) = List::open(db, source)?.filter(|list| list.len() >= needed) else {
+        return Ok(Reply::NullArray);
+    };
+    let mut moved = Vec::new();
+    while (moved.len() as u64) < count
+        && let Some(element) = source.pop(db, from)?
+    {
+        db.keep(size_of::<Reply>() + element.len())?;
+        moved.push(element);
+    }
+    if keeps_order && from == to {
+        moved.reverse();
+    }
+    push_moved(db, source, target, (from, to), &moved)?;
+    if to == End::Left {
+        moved.reverse();
+    }
+    Ok(Reply::values(moved))
 }
 
 fn llen(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {

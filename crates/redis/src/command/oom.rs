@@ -18,9 +18,9 @@ impl Spec {
             | "expire" | "expireat" | "flushall" | "flushdb" | "getdel" | "getex" | "hdel" | "hexpire"
             | "hexpireat" | "hgetdel" | "hgetex" | "hpersist" | "hpexpire" | "hpexpireat" | "lmpop" | "lpop"
             | "lrem" | "ltrim" | "move" | "persist" | "pexpire" | "pexpireat" | "rename" | "renamenx" | "rpop"
-            | "smove" | "spop" | "srem" | "swapdb" | "unlink" | "xack" | "xautoclaim" | "xclaim" | "xdel"
-            | "xgroup" | "xreadgroup" | "xtrim" | "zmpop" | "zpopmax" | "zpopmin" | "zrem" | "zremrangebylex"
-            | "zremrangebyrank" | "zremrangebyscore" => Margin::Full,
+            | "smove" | "spop" | "srem" | "swapdb" | "unlink" | "xack" | "xackdel" | "xautoclaim" | "xclaim"
+            | "xdel" | "xdelex" | "xnack" | "xgroup" | "xreadgroup" | "xtrim" | "zmpop" | "zpopmax" | "zpopmin"
+            | "zrem" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore" => Margin::Full,
             _ if self.has(Flags::WRITE) && !self.has(Flags::INTERNAL) => Margin::None,
             _ => Margin::Full,
         }

@@ -55,6 +55,7 @@ async fn groups_are_managed_as_in_redis() {
         XGROUP CREATE s h 0 ENTRIESREAD -2; XGROUP CREATE s h 0 x; XGROUP CREATE s h; XGROUP NOPE; XGROUP HELP x
         XGROUP CREATE s h 5 ENTRIESREAD 3; XGROUP SETID s x 0; XGROUP SETID s g +; XGROUP SETID s g 0 MKSTREAM
         XGROUP CREATECONSUMER s g c; XGROUP CREATECONSUMER s g c; XGROUP DELCONSUMER s g d; XINFO GROUPS s
+        XGROUP SETID s h 0
         XGROUP SETID s g -; XADD s 1 f v; XREADGROUP GROUP g d STREAMS s >; XGROUP DELCONSUMER s g d; XPENDING s g
         XGROUP SETID s g 0; XREADGROUP GROUP g c STREAMS s >; XGROUP DESTROY s g; XGROUP DESTROY s g
         XGROUP CREATE s g 0; XINFO CONSUMERS s g; XPENDING s g - + 9; XREADGROUP GROUP g c STREAMS s 0; XINFO GROUPS s
@@ -68,15 +69,44 @@ async fn pending_entries_move_as_in_redis() {
     let requests = "XGROUP CREATE s g 0; XINFO GROUPS s; XREADGROUP GROUP g a COUNT 3 STREAMS s >
         XREADGROUP GROUP g b COUNT 1 NOACK STREAMS s >; XREADGROUP GROUP g b COUNT 2 STREAMS s >; XPENDING s g
         XREADGROUP GROUP g b STREAMS s none > >; XREADGROUP GROUP g b STREAMS s $; XREADGROUP COUNT 1 NOACK STREAMS s >
-        XINFO GROUPS s; XDEL s 2 8; XINFO GROUPS s; XREADGROUP GROUP g a STREAMS s 1; XACK s g 1 x; XACK s g 1 1 4
+        XINFO GROUPS s; XDEL s 2 8; XREADGROUP GROUP g a STREAMS s 1; XACK s g 1 x; XACK s g 1 1 4
         XACK s x 1; XCLAIM s g b 9999999 2 3; XCLAIM s g c 0 3 4; XCLAIM s g c 0 7 8 FORCE JUSTID IDLE 500000
         XCLAIM s g a 400000 3 7 LASTID 1; XCLAIM s g c x 3; XCLAIM s g c 0 3 IDLE; XCLAIM s x c 0 3; XPENDING s g
-        XREADGROUP GROUP g d STREAMS s >; XINFO GROUPS s; XREADGROUP GROUP g e STREAMS s >; XDEL s 5
+        XREADGROUP GROUP g d STREAMS s >; XREADGROUP GROUP g e STREAMS s >; XDEL s 5
         XAUTOCLAIM s g f 0 - COUNT 2; XAUTOCLAIM s g f 0 (6 JUSTID; XAUTOCLAIM s g f 9999999 0
         XAUTOCLAIM s g f 0 0 COUNT 0; XPENDING s g; XPENDING s g IDLE 9999999 - + 9; XPENDING s g - + 9 a
-        XPENDING s g - +; XPENDING s x; XGROUP SETID s g 0; XREADGROUP GROUP g a COUNT 3 STREAMS s >; XPENDING s g
-        XTRIM s MAXLEN 1; XINFO GROUPS s";
+        XPENDING s g - +; XPENDING s x; XGROUP SETID s g 0; XREADGROUP GROUP g a COUNT 3 STREAMS s >; XPENDING s g";
     compare(&(fill("s", "", 9) + requests)).await;
+}
+
+/// Redis 7.0 miscounts after a deletion, so the reference is the number of unread entries.
+#[tokio::test]
+async fn lag_is_exact_unless_xdel_has_left_a_gap() {
+    let mut client = new_client().await;
+    let mut rng = fastrand::Rng::with_seed(1);
+    client.ask("XGROUP CREATE s g 0 MKSTREAM").await;
+    let mut last_id = 1;
+    let mut may_be_unknown = false;
+    for _ in 0..600 {
+        let recent = last_id - rng.u32(..last_id.min(6));
+        let request = match rng.u8(..12) {
+            0 => format!("XTRIM s MAXLEN {}", rng.u8(..6)),
+            1 => format!("XDEL s {recent}"),
+            2..6 => format!("XREADGROUP GROUP g c COUNT {} NOACK STREAMS s >", rng.u8(1..4)),
+            _ => {
+                last_id += 1;
+                format!("XADD s {last_id} f v")
+            }
+        };
+        client.ask(&request).await;
+        let info = client.ask("XINFO GROUPS s").await;
+        let delivered = info.split(r#""last-delivered-id", ""#).nth(1).unwrap().split('"').next().unwrap();
+        let unread = client.ask(&format!("XRANGE s ({delivered} +")).await.matches("\"f\"").count();
+        let has_read_last = delivered == format!("{last_id}-0");
+        may_be_unknown = !has_read_last && (may_be_unknown || request.starts_with("XDEL"));
+        let is_unknown = may_be_unknown && unread > 0 && info.ends_with(r#""lag", nil]]"#);
+        assert!(is_unknown || info.ends_with(&format!(r#""lag", :{unread}]]"#)), "{request}: {unread}, {info}");
+    }
 }
 
 #[tokio::test]

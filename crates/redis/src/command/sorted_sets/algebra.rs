@@ -28,6 +28,8 @@ struct Input {
     source: Source,
     len: u64,
     weight: f64,
+    /// Whether all members count as having the score 1.
+    ignores_scores: bool,
 }
 
 impl Input {
@@ -40,7 +42,11 @@ impl Input {
             }
             Some(_) => return Err(error::wrong_type().into()),
         };
-        Ok(Input { source, len, weight: 1.0 })
+        Ok(Input { source, len, weight: 1.0, ignores_scores: false })
+    }
+
+    fn weighted(&self, score: Score) -> f64 {
+        if self.ignores_scores { self.weight } else { score.get() * self.weight }
     }
 
     /// Returns a member's weighted score.
@@ -49,7 +55,7 @@ impl Input {
         Ok(match &self.source {
             Source::Absent => None,
             Source::Set(set) => set.elements().get(db, &Collection::encode_name(name))?.map(|_| self.weight),
-            Source::Sorted(set) => set.score(db, name)?.map(|score| score.get() * self.weight),
+            Source::Sorted(set) => set.score(db, name)?.map(|score| self.weighted(score)),
         })
     }
 
@@ -69,7 +75,7 @@ impl Input {
             Source::Sorted(set) => {
                 let mut members = set.scan(db, &Span::ALL, false, 0, self.len)?;
                 while let Some((name, score)) = members.next(db)?
-                    && visit(db, name, zero_if_nan(score.get() * self.weight))?
+                    && visit(db, name, zero_if_nan(self.weighted(score)))?
                 {}
             }
         }
@@ -140,8 +146,11 @@ impl Operation {
                     }
                 }
                 "AGGREGATE" if combines_scores => {
-                    operation.aggregate = match args.option().as_deref() {
-                        Some("SUM") => Aggregate::Sum,
+                    let name = args.option();
+                    let is_counting = name.as_deref() == Some("COUNT");
+                    operation.inputs.iter_mut().for_each(|input| input.ignores_scores = is_counting);
+                    operation.aggregate = match name.as_deref() {
+                        Some("SUM" | "COUNT") => Aggregate::Sum,
                         Some("MIN") => Aggregate::Min,
                         Some("MAX") => Aggregate::Max,
                         _ => return Err(error::syntax().into()),

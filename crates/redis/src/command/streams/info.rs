@@ -66,7 +66,7 @@ fn progress_fields(db: &mut Db<'_>, stream: &Stream, group: &Group) -> Result<[F
     Ok([
         ("last-delivered-id", id_reply(group.state.last_id)),
         ("entries-read", group.state.entries_read.map_or(Reply::Null, Reply::count)),
-        ("lag", group.lag(db, stream)?.map_or(Reply::Null, Reply::Integer)),
+        ("lag", group.lag(db, stream)?.map_or(Reply::Null, Reply::count)),
     ])
 }
 

@@ -4,10 +4,12 @@ mod groups;
 mod info;
 mod pending;
 mod read;
+mod references;
 
 use std::ops::RangeInclusive;
 
 pub(crate) use self::read::consumer_group;
+use self::references::Policy;
 use super::{Arguments, Flags, Keys, Outcome, Spec, lists::or_unlimited};
 use crate::{
     data::{
@@ -26,6 +28,9 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("xadd", -5, Keys::ONE, xadd),
     Spec::write("xtrim", -4, Keys::ONE, xtrim),
     Spec::write("xdel", -3, Keys::ONE, xdel),
+    Spec::write("xdelex", -5, Keys::ONE, references::delete),
+    Spec::write("xackdel", -6, Keys::ONE, references::delete),
+    Spec::write("xnack", -7, Keys::ONE, pending::xnack),
     Spec::write("xsetid", -3, Keys::ONE, xsetid),
     Spec::read("xlen", 2, Keys::ONE, xlen),
     Spec::read("xrange", -4, Keys::ONE, xrange),
@@ -51,6 +56,7 @@ struct TrimOptions {
     is_approximate: bool,
     limit: Option<u64>,
     no_mkstream: bool,
+    policy: Policy,
 }
 
 impl TrimOptions {
@@ -73,6 +79,8 @@ impl TrimOptions {
                 options.limit = Some(unsigned(args, "ERR The LIMIT argument must be >= 0.")?);
             } else if args.command == "xadd" && args.accept("NOMKSTREAM") {
                 options.no_mkstream = true;
+            } else if let Some(policy) = Policy::accept(args) {
+                options.policy = policy;
             } else {
                 return Ok(options);
             }
@@ -94,7 +102,10 @@ impl TrimOptions {
     fn apply(&self, db: &mut Db<'_>, stream: &mut Stream) -> Result<u64> {
         let Some(retention) = self.retention else { return Ok(0) };
         let limit = self.is_approximate.then(|| or_unlimited(self.limit.unwrap_or(100 * BATCH_LEN)));
-        let removed = stream.trim(db, retention, limit)?;
+        let removed = match self.policy {
+            Policy::KeepReferences => stream.trim(db, retention, limit)?,
+            policy => policy.trim(db, stream, retention, limit.unwrap_or(u64::MAX))?,
+        };
         if removed > 0 {
             db.notify(b't', "xtrim", stream.key());
         }
@@ -256,6 +267,15 @@ fn invalid_id() -> Failure {
 /// Parses an ID that cannot be `-` or `+`.
 fn strict_id(word: &[u8]) -> Result<Id> {
     Id::parse(word, 0).ok_or_else(invalid_id)
+}
+
+/// Parses a count, and that many IDs.
+fn counted_ids(args: &mut Arguments<'_>) -> Result<Vec<Id>> {
+    let count = args.at_least(1, "ERR Number of IDs must be a positive integer")?;
+    if count > args.len() as u64 {
+        return fail("ERR The `numids` parameter must match the number of arguments");
+    }
+    args.take(count as usize)?.iter().map(|word| strict_id(word)).collect()
 }
 
 /// Parses an ID that can also be `-` or `+`.

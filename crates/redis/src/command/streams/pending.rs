@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{clamped, entry_reply, fail, id_reply, interval, no_key_or_group, shown, strict_id};
+use super::{clamped, counted_ids, entry_reply, fail, id_reply, interval, no_key_or_group, shown, strict_id, unsigned};
 use crate::{
     command::{Arguments, Outcome},
     data::{
@@ -39,6 +39,41 @@ pub(super) fn xack(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     }
     group.save(db, stream)?;
     Ok(Reply::Integer(acknowledged))
+}
+
+/// Executes `XNACK`. A released entry belongs to a consumer with an empty name, and has been idle since 1970.
+pub(super) fn xnack(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (stream, mut group) = require(db, args.word()?, args.word()?)?;
+    let adjust: fn(u64) -> u64 = match args.option().as_deref() {
+        Some("SILENT") => |deliveries| deliveries.saturating_sub(1),
+        Some("FAIL") => |deliveries| deliveries,
+        Some("FATAL") => |_| i64::MAX.unsigned_abs(),
+        _ => return fail("ERR mode must be SILENT, FAIL, or FATAL"),
+    };
+    let mut ids = None;
+    let mut deliveries = None;
+    let mut is_forced = false;
+    while let Some(option) = args.option() {
+        match &*option {
+            "IDS" => ids = Some(counted_ids(&mut args)?),
+            "RETRYCOUNT" => deliveries = Some(unsigned(&mut args, "ERR Invalid RETRYCOUNT value, must be >= 0")?),
+            "FORCE" => is_forced = true,
+            _ => return Err(error::syntax().into()),
+        }
+    }
+    let mut released = 0;
+    for id in ids.ok_or_else(error::syntax)? {
+        let old = group.pending(db, id)?;
+        if old.is_some() || is_forced && stream.contains(db, id)? {
+            let deliveries = deliveries.unwrap_or_else(|| adjust(old.as_ref().map_or(0, |old| old.deliveries)));
+            let pending = Pending { id, consumer: Bytes::new(), delivered_at: 0, deliveries };
+            db.without_events(|db| group.see(db, &stream, &pending.consumer, unix_millis()))?;
+            group.assign(db, &pending, old.as_ref().map(|old| &old.consumer))?;
+            released += 1;
+        }
+    }
+    group.save(db, stream)?;
+    Ok(Reply::Integer(released))
 }
 
 pub(super) fn xpending(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
@@ -176,7 +211,9 @@ pub(super) fn xclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     if (0..claim.now).contains(&time) {
         claim.delivered_at = time;
     }
-    group.state.last_id = group.state.last_id.max(last_id);
+    if last_id > group.state.last_id {
+        group.set_position(last_id, None);
+    }
     let mut claimed = Vec::new();
     for id in ids {
         let pending = group.pending(db, id)?;

@@ -157,16 +157,14 @@ impl<'a> Read<'a> {
     fn deliver(&self, db: &mut Db<'_>, stream: &Stream, group: &mut Group, consumer: &Bytes) -> Result<Option<Reply>> {
         let Some(start) = group.state.last_id.next() else { return Ok(None) };
         let entries = stream.range(db, start..=Id::MAX, false, self.count)?;
-        if entries.is_empty() {
-            return Ok(None);
-        }
+        let Some(last) = entries.last() else { return Ok(None) };
+        group.advance(db, stream, entries.len() as u64, last.id)?;
         let now = unix_millis();
         let has_pending = group.state.pending > 0;
         group.see(db, stream, consumer, now)?;
         group.set_active(consumer, now);
-        for id in entries.iter().map(|entry| entry.id) {
-            group.advance(db, stream, id)?;
-            if !self.no_ack {
+        if !self.no_ack {
+            for id in entries.iter().map(|entry| entry.id) {
                 // `XGROUP SETID` and `XCLAIM` can leave pending entries ahead of the group.
                 let owner = if has_pending { group.pending(db, id)?.map(|pending| pending.consumer) } else { None };
                 let pending = Pending { id, consumer: consumer.clone(), delivered_at: now, deliveries: 1 };

@@ -35,8 +35,8 @@ const FLAG_TABLE: &Table = &[
          hsetex hsetnx hstrlen httl incr incrby incrbyfloat lastsave llen lolwut lpop lpush lpushx mget move multi \
          persist pexpire pexpireat pexpiretime pfadd ping pttl publish quit readonly readwrite renamenx reset role \
          rpop rpush rpushx sadd scard select setnx sismember smismember smove spop spublish srem strlen swapdb time \
-         touch ttl type unlink unwatch watch xack xadd xautoclaim xclaim xdel xlen xsetid zadd zcard zcount zincrby \
-         zlexcount zmscore zpopmax zpopmin zrank zrem zrevrank zscore",
+         touch ttl type unlink unwatch watch xack xackdel xadd xautoclaim xclaim xdel xdelex xlen xnack xsetid \
+         zadd zcard zcount zincrby zlexcount zmscore zpopmax zpopmin zrank zrem zrevrank zscore",
     ),
     ("no_auth", "auth hello quit reset"),
     ("allow_busy", "auth discard function|kill function|stats hello multi quit reset script|kill unwatch watch"),
@@ -49,8 +49,8 @@ const KEY_TABLE: &Table = &[
     ("RW access insert", "pfmerge"),
     (
         "RW access delete",
-        "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin getdel lmove lmpop lpop rename renamenx rpop \
-         rpoplpush smove spop zmpop zpopmax zpopmin",
+        "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin getdel lmove lmovem lmpop lpop rename renamenx \
+         rpop rpoplpush smove spop zmpop zpopmax zpopmin",
     ),
     (
         "RW update",
@@ -81,7 +81,7 @@ const LATER_KEY_TABLE: &Table = &[
         "bitop geosearchstore pfmerge sdiffstore sinterstore sunionstore zdiffstore zinterstore zrangestore \
          zunionstore",
     ),
-    ("RW insert", "blmove brpoplpush lmove rpoplpush smove"),
+    ("RW insert", "blmove brpoplpush lmove lmovem rpoplpush smove"),
     ("OW insert", "renamenx"),
     ("OW update", "copy georadius georadiusbymember rename sort"),
 ];

@@ -146,25 +146,42 @@ impl Group {
         self.rows(b'q').under(&with_len(Vec::new(), consumer))
     }
 
-    /// Moves past the stream's next entry.
-    pub(crate) fn advance(&mut self, db: &mut Db<'_>, stream: &Stream, id: Id) -> Result<()> {
-        self.state.entries_read = match self.state.entries_read {
-            Some(read) if !stream.has_gap_from(db, id)? => Some(read.saturating_add(1)),
-            read if stream.meta.entries_added == 0 => read,
-            _ => stream.entries_until(db, id)?,
+    /// Moves past the stream's next `count` entries, which end at `last_id`.
+    pub(crate) fn advance(&mut self, db: &mut Db<'_>, stream: &Stream, count: u64, last_id: Id) -> Result<()> {
+        self.state.entries_read = match last_id == stream.meta.last_id {
+            true => Some(stream.meta.entries_added),
+            false => self.position(stream, stream.end_id(db, false)?).map(|read| read.saturating_add(count)),
         };
-        self.state.last_id = id;
+        self.state.last_id = last_id;
         Ok(())
     }
 
+    /// Returns how many of the entries that were ever added precede the group's next entry, unless deletions have made
+    /// that unknown. `first` is the stream's first ID.
+    fn position(&self, stream: &Stream, first: Id) -> Option<u64> {
+        let State { last_id, entries_read, .. } = self.state;
+        let removed = stream.meta.entries_added.saturating_sub(stream.len());
+        if stream.meta.max_deleted_id > last_id.max(first) {
+            None
+        } else if last_id < first {
+            // The stored count lacks the entries that were removed unread.
+            Some(removed)
+        } else {
+            entries_read.or((last_id == first).then(|| removed.saturating_add(1)))
+        }
+    }
+
     /// Returns the number of entries that the group has yet to read, unless deletions have made it unknown.
-    pub(crate) fn lag(&self, db: &mut Db<'_>, stream: &Stream) -> Result<Option<i64>> {
-        let (State { last_id, entries_read, .. }, added) = (self.state, stream.meta.entries_added);
-        let read = match entries_read {
-            Some(read) if added > 0 && !stream.has_gap_from(db, last_id)? => Some(read),
-            _ => stream.entries_until(db, last_id)?,
-        };
-        Ok(read.map(|read| added.wrapping_sub(read).cast_signed()))
+    pub(crate) fn lag(&self, db: &mut Db<'_>, stream: &Stream) -> Result<Option<u64>> {
+        let last_id = self.state.last_id;
+        if last_id.next().map_or(Ok(None), |next| stream.first_id(db, next..=Id::MAX))?.is_none() {
+            return Ok(Some(0));
+        }
+        let first = stream.end_id(db, false)?;
+        if last_id < first {
+            return Ok(Some(stream.len()));
+        }
+        Ok(self.position(stream, first).map(|read| stream.meta.entries_added.saturating_sub(read)))
     }
 
     pub(crate) fn consumer(&self, db: &mut Db<'_>, name: &Bytes) -> Result<Option<Consumer>> {
@@ -270,14 +287,19 @@ impl Group {
 
     /// Saves the group and its stream if the state or any consumer has changed.
     pub(crate) fn save(self, db: &mut Db<'_>, stream: Stream) -> Result<()> {
+        if self.write(db)? { stream.save(db) } else { Ok(()) }
+    }
+
+    /// Writes the group's changes. Returns whether there were any, in which case the stream must be saved.
+    pub(crate) fn write(self, db: &mut Db<'_>) -> Result<bool> {
         if self.stored != Some(self.state) {
             self.index.put(db, &group_row(&self.name), self.state.encode())?;
         } else if self.changed.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         let rows = self.rows(b'c');
         self.changed.iter().try_for_each(|(name, consumer)| rows.put(db, name, consumer.encode()))?;
-        stream.save(db)
+        Ok(true)
     }
 
     /// Moves the group's cursor. [`Group::save`] then writes even if nothing has changed, because only a write carries

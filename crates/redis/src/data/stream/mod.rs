@@ -157,7 +157,8 @@ impl Stream {
         Ok(exists)
     }
 
-    fn remove(&mut self, db: &mut Db<'_>, id: Id) -> Result<()> {
+    /// Removes an existing entry as a trim does, without recording a gap.
+    pub(crate) fn remove(&mut self, db: &mut Db<'_>, id: Id) -> Result<()> {
         self.grow(-1);
         self.collection.elements().delete(db, &id.encode())
     }
@@ -233,21 +234,9 @@ impl Stream {
         self.collection.save(db)
     }
 
-    /// Returns whether `XDEL` may have left a gap at or after an ID.
-    fn has_gap_from(&self, db: &mut Db<'_>, id: Id) -> Result<bool> {
-        let deleted = self.meta.max_deleted_id;
-        Ok(self.len > 0 && deleted > Id::MIN && deleted >= id && deleted >= self.end_id(db, false)?)
-    }
-
-    /// Returns how many entries were ever added up to an ID, if that follows from the stream's ends.
-    fn entries_until(&self, db: &mut Db<'_>, id: Id) -> Result<Option<u64>> {
-        let Meta { last_id, max_deleted_id, entries_added, .. } = self.meta;
-        if entries_added == 0 || id == last_id || self.len == 0 && id < last_id {
-            return Ok(Some(entries_added));
-        }
-        let first = self.end_id(db, false)?;
-        let removed = entries_added.saturating_sub(self.len);
-        Ok((id <= first && max_deleted_id < first).then(|| removed + u64::from(id == first)))
+    /// Returns the first ID in a range that has an entry.
+    pub(crate) fn first_id(&self, db: &mut Db<'_>, ids: RangeInclusive<Id>) -> Result<Option<Id>> {
+        Ok(next(db, &mut self.scan(ids, false, 1))?.map(|(id, _)| id))
     }
 }
 

@@ -7,8 +7,10 @@ use std::{
 
 use coracle_commands::{Command, Rule};
 
-/// `XINFO` fields that describe Redis's memory layout, or that were added in Redis 7.2.
-const IGNORED_FIELDS: [&str; 4] = ["radix-tree-keys", "radix-tree-nodes", "inactive", "active-time"];
+/// `XINFO` fields that describe Redis's memory layout, that were added in Redis 7.2, or that Redis 7.0 miscounts after
+/// a deletion.
+const IGNORED_FIELDS: [&str; 6] =
+    ["radix-tree-keys", "radix-tree-nodes", "inactive", "active-time", "entries-read", "lag"];
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Value {
