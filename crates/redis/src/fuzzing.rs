@@ -167,7 +167,14 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
     let hub = Arc::new(Hub::new(Level::new(Arc::new(MemoryKv::new())), Arc::default()));
     let scripts = Scripts { limits, ..Scripts::new(true) };
     let show_script_call = Box::new(|_, _: &[Bytes]| {});
-    let services = Services { clock: Clock::default(), cursors: Cursors::default(), hub, scripts, show_script_call };
+    let services = Services {
+        clock: Clock::default(),
+        cursors: Cursors::default(),
+        hub,
+        scripts,
+        show_script_call,
+        topology: None,
+    };
     let settings = Settings::new(&Empty, &services.clock, Layout::Versioned);
     let settings = Settings { budget: 5 * cpu::BUDGET, has_events: true, ..settings };
     let mut db = Db::new(settings, 0);

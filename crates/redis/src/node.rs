@@ -119,7 +119,8 @@ impl Node {
                 feed.show(database, "lua", request.iter().map(|word| &word[..]));
             }
         });
-        let services = Arc::new(Services { clock, cursors, hub, scripts, show_script_call });
+        let topology = setup.topology.clone();
+        let services = Arc::new(Services { clock, cursors, hub, scripts, show_script_call, topology });
         let procedures = Arc::new(Procedures::new(kv.clone(), services.clone(), setup.topology.clone(), &setup.budget));
         Node::of_port(kv, &setup, setup.kind(), services, procedures, discovery, monitors)
     }

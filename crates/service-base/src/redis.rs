@@ -192,6 +192,7 @@ impl Topology for Members {
                 (member.has_leader, member.applied_index) = (description.has_leader, description.applied_index);
                 member.supports_appointments = description.appointed.is_some();
                 member.is_impaired = description.is_impaired;
+                member.serves_etcd = description.serves_etcd;
             }
             member
         };

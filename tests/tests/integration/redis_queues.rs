@@ -177,7 +177,7 @@ async fn pipelines_keep_their_order_while_links_stall() {
     let (pushed, is_done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
     let mut connection = connect(&addresses[1]).unwrap();
     // Otherwise the node would close the connection after a few seconds without a leader, as on a busy machine.
-    redis::cmd("READONLY").exec(&mut connection).unwrap();
+    redis::cmd("CLIENT").arg("CONSISTENCY").arg("STALE").exec(&mut connection).unwrap();
     let producer = thread::spawn({
         let (pushed, is_done) = (pushed.clone(), is_done.clone());
         move || {

@@ -40,6 +40,7 @@ use crate::{
     cpu,
     cursors::Cursors,
     data::{Clock, Db, Failure},
+    discovery::Topology,
     error::{self, SHOWN_BYTES},
     pubsub::Hub,
     resp::Reply,
@@ -59,6 +60,7 @@ pub(crate) struct Services {
     pub(crate) hub: Arc<Hub>,
     pub(crate) scripts: Scripts,
     pub(crate) show_script_call: ShowCall,
+    pub(crate) topology: Option<Arc<dyn Topology>>,
 }
 
 /// Shows a request in a database to the node's monitors.

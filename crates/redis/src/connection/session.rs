@@ -30,8 +30,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             "client" => self.client_command(args).await,
             "hello" => self.hello(args).await,
             "monitor" => self.start_monitor(),
-            "asking" => self.node.kind.check_has_cluster().map(|()| Reply::OK),
-            "readonly" => self.node.kind.check_has_cluster().map(|()| self.read_at(ReadAt::Stale)),
+            // Every node serves linearizable reads, so `READONLY` has nothing to permit.
+            "asking" | "readonly" => self.node.kind.check_has_cluster().map(|()| Reply::OK),
             "readwrite" => self.node.kind.check_has_cluster().map(|()| self.read_at(ReadAt::Linearizable)),
             "reset" => {
                 (self.session, self.transaction) = (Session::default(), Transaction::default());

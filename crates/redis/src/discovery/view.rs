@@ -30,6 +30,9 @@ pub struct Member {
     pub supports_appointments: bool,
     /// Whether the member cannot execute commands although it responds, for example because its disk is full.
     pub is_impaired: bool,
+    /// Whether the member serves etcd clients, whose keys `FLUSHDB` must not delete. If that is unknown, it is assumed
+    /// while the store keeps history, which etcd's API requires.
+    pub serves_etcd: Option<bool>,
 }
 
 /// A member with a Redis port.

@@ -45,7 +45,7 @@ impl Store {
         let show_script_call = Box::new(|_, _: &[Bytes]| {});
         Store {
             db,
-            services: Services { clock, cursors, hub, scripts, show_script_call },
+            services: Services { clock, cursors, hub, scripts, show_script_call, topology: None },
             has_third_layout,
             has_same_roles: true,
         }

@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Caller, Invocation, Outcome, invocation::Execution, threads};
+use super::{Caller, Invocation, Outcome, flush, invocation::Execution, threads};
 use crate::{
     blocker::Blocker,
     command::{
@@ -122,10 +122,9 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let is_read_only = !caller.access.is_writer();
         let reading = LazyCell::new(|| blocker.block_on(ClockReading::take(&*caller.procedures.kv, state)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
-        (
-            invocation.execute(services, Settings { is_read_only, reserve, read_clock: &read_clock, ..settings }),
-            revision,
-        )
+        let flush_refusal = &|| blocker.block_on(flush::refusal(&caller.procedures.kv, services));
+        let settings = Settings { is_read_only, reserve, read_clock: &read_clock, flush_refusal, ..settings };
+        (invocation.execute(services, settings), revision)
     };
     let ((Execution { outcome, mut changes, .. }, revision), _memory) = threads::run(caller, false, true, run).await?;
     if invocation.roles.is_some() {

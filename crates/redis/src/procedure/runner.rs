@@ -18,6 +18,7 @@ use coracle_kv::{
 use coracle_listener::Purpose;
 
 use super::{
+    flush,
     invocation::Execution,
     job::{Job, Origin},
     outbox::Outbox,
@@ -169,6 +170,8 @@ impl Runner {
             ..settings
         };
         let settings = Settings { reserve: &reserve, promised: &promised, read_clock: &read_clock, room, ..settings };
+        let flush_refusal = &|| self.blocker.block_on(flush::refusal(self.kv(), &self.services)).map_err(as_retryable);
+        let settings = Settings { flush_refusal, ..settings };
         let execute = AssertUnwindSafe(|| job.invocation.execute(&self.services, settings));
         // A bug in one command must not kill the thread that all others depend on.
         let mut execution = panic::catch_unwind(execute).unwrap_or_else(|_| {

@@ -14,8 +14,9 @@ const RECORDED: &[u8] = b"g$lshzt";
 pub(super) struct Classes(pub(super) u16);
 
 impl Classes {
-    /// `AKE`, which applies until the option is set.
-    pub(super) const DEFAULT: Classes = Classes(0b1_1011_1111_1111);
+    pub(super) const NONE: Classes = Classes(0);
+    /// `AKE`, which applies before cluster format 20 until the option is set.
+    pub(super) const OLD_DEFAULT: Classes = Classes(0b1_1011_1111_1111);
 
     /// Returns `None` if the text contains an unknown letter.
     pub(super) fn parse(text: &[u8]) -> Option<Classes> {
@@ -57,10 +58,10 @@ impl Classes {
 }
 
 impl fmt::Display for Classes {
-    /// Writes Redis's canonical form, in which `A` hides `n`.
+    /// Writes Redis's canonical form, in which `A` hides `n`. Earlier versions have stored `m`, which has no effect.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_all = ALL.iter().all(|class| self.has(*class));
-        let letters = if has_all { b"AKEm" } else { LETTERS };
+        let letters = if has_all { b"AKE" } else { &LETTERS[..LETTERS.len() - 1] };
         let mut shown = letters.iter().filter(|letter| **letter == b'A' || self.has(**letter));
         shown.try_for_each(|letter| write!(f, "{}", char::from(*letter)))
     }
@@ -73,11 +74,11 @@ mod tests {
     #[test]
     fn classes_have_the_canonical_form_of_redis() {
         for (text, canonical) in
-            [("", ""), ("KEA", "AKE"), ("AnKEm", "AKEm"), ("ng$Ktd", "g$tdnK"), ("dtexzhsl$g", "A"), ("ExE", "xE")]
+            [("", ""), ("KEA", "AKE"), ("AnKEm", "AKE"), ("ng$Ktd", "g$tdnK"), ("dtexzhsl$g", "A"), ("ExE", "xE")]
         {
             assert_eq!(Classes::parse(text.as_bytes()).unwrap().to_string(), canonical);
         }
-        assert_eq!(Classes::parse(b"AKE"), Some(Classes::DEFAULT));
+        assert_eq!(Classes::parse(b"AKE"), Some(Classes::OLD_DEFAULT));
         assert_eq!(Classes::parse(b"Kq"), None);
     }
 }

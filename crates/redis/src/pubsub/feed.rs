@@ -175,7 +175,7 @@ impl Hub {
         self: &Arc<Hub>,
         source: Source,
         (start, watch): (Revision, ChangeStream),
-        classes: Classes,
+        classes: Option<Classes>,
     ) -> AbortHandle {
         if source == Source::Messages {
             // Earlier messages will no longer arrive.
@@ -208,9 +208,9 @@ impl Hub {
     }
 }
 
-/// Parses the event classes from the setting's stored value.
-fn classes(setting: Option<&Bytes>) -> Classes {
-    setting.and_then(|setting| Classes::parse(setting)).unwrap_or(Classes::DEFAULT)
+/// Parses the event classes from the setting's stored value, if it has one.
+fn classes(setting: Option<&Bytes>) -> Option<Classes> {
+    Classes::parse(setting?)
 }
 
 /// Returns once the node is cut off from its cluster, where its watch would just go silent.
@@ -229,7 +229,7 @@ async fn until_cut_off(db: &Level) {
 }
 
 /// Delivers messages or events until the watch ends, for example because the node has installed a snapshot.
-async fn deliver(hub: Weak<Hub>, source: Source, mut watch: ChangeStream, mut classes: Classes) {
+async fn deliver(hub: Weak<Hub>, source: Source, mut watch: ChangeStream, mut classes: Option<Classes>) {
     loop {
         cpu::settle();
         let changes = match watch.next().await {
@@ -260,9 +260,14 @@ async fn send_messages(hub: &Hub, changes: Changes) {
 }
 
 /// Sends an entry's events. The feed follows the setting itself, so that a change applies from its log position onward.
-async fn send_events(hub: &Hub, changes: &[Change], selected: &mut Classes) {
+async fn send_events(hub: &Hub, changes: &[Change], setting: &mut Option<Classes>) {
     if let Some(change) = changes.iter().find(|change| change.key() == rows::SETTING) {
-        *selected = classes(if let Change::Put { value, .. } = change { Some(&value.value) } else { None });
+        *setting = classes(if let Change::Put { value, .. } = change { Some(&value.value) } else { None });
+    }
+    let selected = setting.unwrap_or_else(|| hub.default_classes());
+    if !selected.has_channels() {
+        // The client may have subscribed before the switch to cluster format 20.
+        return hub.warn_if_disabled();
     }
     for Notification { class, name, key: stored } in keyspace::events(changes) {
         let Some((database, key)) = keys::named(&stored).filter(|_| selected.has(class)) else { continue };

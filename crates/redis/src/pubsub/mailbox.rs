@@ -184,6 +184,7 @@ impl Mailbox {
         self.hub.join(Source::Messages, self.connection, &self.sender).await?;
         if topic.names_events() {
             self.hub.join(Source::Events, self.connection, &self.sender).await?;
+            self.hub.warn_if_disabled();
         } else if topic.is_catch_all() {
             self.hub.state.lock().catch_alls.insert(self.connection, self.sender.clone());
             self.hub.update_catch_alls().await?;

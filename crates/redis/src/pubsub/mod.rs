@@ -19,7 +19,7 @@ mod topics;
 use std::{
     iter, mem,
     sync::{
-        Arc,
+        Arc, Once,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -28,7 +28,7 @@ use std::{
 use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, Level, Revision,
-    procedure::{Effect, Effects, Margin},
+    procedure::{Effect, Effects, Margin, StateReader},
     store::{WriteRequest, WriteResponse},
 };
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ use self::{
 };
 pub(crate) use self::{
     mailbox::{Mailbox, TOPIC_COST},
-    rows::{EVENTS, HINTS},
+    rows::{EVENTS, HINTS, SETTING},
     topics::{Topic, is_sentinel_channel},
 };
 use crate::{
@@ -69,10 +69,15 @@ const DIRECT_COST_MAX: usize = cpu::BUDGET / 32;
 
 const INVALID_CLASS: &str = "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - Invalid \
                              event class character. Use 'Ag$lshzxeKEtmdn'.";
+const NO_KEY_MISSES: &str = "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - keymiss \
+                             events are not supported; remove the class 'm'";
 
 /// This node's subscriptions, and the watches behind them.
 pub(crate) struct Hub {
     db: Level,
+    /// `None` if the store has no replica in this process.
+    replica: Option<Arc<dyn StateReader>>,
+    disabled_warning: Once,
     scheduler: Arc<Scheduler>,
     /// Lock order: `mirror` before `state`.
     mirror: Mirror,
@@ -101,7 +106,9 @@ struct State {
 impl Hub {
     pub(crate) fn new(db: Level, scheduler: Arc<Scheduler>) -> Hub {
         Hub {
+            replica: db.kv().replica().map(|replica| replica.state()),
             db,
+            disabled_warning: Once::new(),
             scheduler,
             mirror: Mirror::new(),
             state: Mutex::default(),
@@ -131,7 +138,29 @@ impl Hub {
 
     /// Returns the value of `notify-keyspace-events`.
     pub(crate) fn event_classes(&self) -> String {
-        self.mirror.setting().unwrap_or(Classes::DEFAULT).to_string()
+        self.selected().to_string()
+    }
+
+    fn selected(&self) -> Classes {
+        self.mirror.setting().unwrap_or_else(|| self.default_classes())
+    }
+
+    /// Returns the classes that apply until the option is set.
+    fn default_classes(&self) -> Classes {
+        let has_events = self.replica.as_ref().is_some_and(|replica| replica.has_default_events());
+        if has_events { Classes::OLD_DEFAULT } else { Classes::NONE }
+    }
+
+    /// Logs once that a subscriber receives no events, if the option has never been set.
+    fn warn_if_disabled(&self) {
+        if self.mirror.setting().is_none() && self.default_classes() == Classes::NONE {
+            self.disabled_warning.call_once(|| {
+                tracing::warn!(
+                    "a Redis client subscribes to keyspace notifications, but they are disabled; enable them with \
+                     CONFIG SET notify-keyspace-events KEA"
+                );
+            });
+        }
     }
 
     /// Sets `notify-keyspace-events` for the whole cluster, through a client's own store.
@@ -143,9 +172,12 @@ impl Hub {
     ) -> Result<(), Reply> {
         cpu::spend(cpu::ITEM * text.len()).await;
         let classes = Classes::parse(text).ok_or(Reply::error(INVALID_CLASS))?;
+        if classes.has(b'm') {
+            return Err(Reply::error(NO_KEY_MISSES));
+        }
         let revision = match db.put(rows::SETTING, classes.letters()).await {
             // Client libraries enable their events at startup, even as unprivileged users.
-            Err(Error::PermissionDenied(_)) if self.mirror.setting().is_none_or(|set| set.includes(classes)) => {
+            Err(Error::PermissionDenied(_)) if self.selected().includes(classes) => {
                 return Ok(());
             }
             // Such a library would not start on a full store otherwise.
@@ -170,9 +202,12 @@ impl Hub {
 
     /// Turns a procedure's messages and events into writes, in order. `has_events` is whether it has recorded events.
     pub(crate) fn attach(&self, changes: &mut Changes, has_events: bool) {
-        let has_hints = !has_events && !changes.events.is_empty() && self.mirror.setting().is_none();
+        let has_hints = !has_events
+            && !changes.events.is_empty()
+            && self.mirror.setting().is_none()
+            && self.default_classes().has_channels();
         if has_hints || has_events && !changes.writes.is_empty() {
-            let classes = self.mirror.setting().unwrap_or(Classes::DEFAULT);
+            let classes = self.selected();
             let notification = |Event { class, name, database, key }| Notification {
                 class,
                 name: Bytes::from_static(name.as_bytes()),

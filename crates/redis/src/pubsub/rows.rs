@@ -28,7 +28,7 @@ pub(crate) const HINTS: &[u8] = b"!redis!ed";
 /// Prefix for the rows that every node mirrors.
 pub(super) const MIRRORED: &[u8] = b"!redis!u";
 /// Key of `notify-keyspace-events`.
-pub(super) const SETTING: &[u8] = b"!redis!ue";
+pub(crate) const SETTING: &[u8] = b"!redis!ue";
 /// Row prefix for subscriber counts.
 pub(super) const COUNTS: &[u8] = b"!redis!un";
 

@@ -9,9 +9,9 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    MemoryKv, ReadAt, Result,
+    Error, MemoryKv, ReadAt, Result,
     auth::User,
-    store::Kv,
+    store::{self, Answer, Call, ChangeStream, Kv, WatchSpec},
     wire::{Op, Txn},
 };
 use coracle_redis::{Credentials, Gate, Login, Options, Rights, Status, Stream, reject, serve};
@@ -177,6 +177,31 @@ async fn consistency_of_reads_is_a_choice_of_the_connection() {
     }
     let error = client.ask("CLIENT CONSISTENCY MAYBE").await;
     assert_eq!(error, "-ERR expected LINEARIZABLE, LEASE, BOUNDED milliseconds or STALE");
+}
+
+/// A store that can only serve stale reads.
+struct CutOff(Arc<dyn Kv>);
+
+impl store::Backend for CutOff {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        match call {
+            Call::GetMany { at: ReadAt::Linearizable, .. } => Err(Error::Rejected("no quorum".to_owned())),
+            call => self.0.call(call).await,
+        }
+    }
+
+    fn watch(&self, spec: WatchSpec) -> ChangeStream {
+        self.0.watch(spec)
+    }
+}
+
+#[tokio::test]
+async fn readonly_does_not_select_stale_reads() {
+    let mut client = Client::connect(start(Arc::new(CutOff(Arc::new(MemoryKv::new())))).await).await;
+    assert_eq!(client.ask("READONLY").await, "+OK");
+    assert!(client.ask("GET a").await.contains("no quorum"));
+    assert_eq!(client.ask("CLIENT CONSISTENCY STALE").await, "+OK");
+    assert_eq!(client.ask("GET a").await, "nil");
 }
 
 /// Gate that uses another stream in place of the only connection. Its client may do everything.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle::testing::TestCluster;
 use coracle_level::{Level, MemoryKv, store::Kv};
 
 use crate::{
@@ -26,9 +27,36 @@ async fn expect(subscriber: &mut Client, events: &str) {
     }
 }
 
+/// Starts a node in a cluster format.
+pub(crate) async fn cluster_in(format: u32) -> TestCluster {
+    let cluster =
+        TestCluster::start_with(1, move |_, builder| builder.options(|it| it.replica.format_max = format)).await;
+    cluster.wait_until("the format is active", async || cluster.node(0).format() == format).await;
+    cluster.converge().await;
+    cluster
+}
+
 #[tokio::test]
-async fn events_describe_changes_until_they_are_configured() {
-    let (mut subscriber, mut client) = two_clients().await;
+async fn no_events_are_sent_until_they_are_configured() {
+    let cluster = cluster_in(coracle::core::FORMAT_MAX).await;
+    let address = start(cluster.node(0).kv()).await;
+    let mut subscriber = Client::connect(address).await;
+    let mut client = Client::connect(address).await;
+    assert_eq!(client.ask("CONFIG GET notify-keyspace-events").await, r#"["notify-keyspace-events", ""]"#);
+    subscriber.ask("PSUBSCRIBE __keyevent@*").await;
+    run(&mut client, "SET a 1; RPUSH l x; DEL a").await;
+    assert!(client.ask("CONFIG SET notify-keyspace-events EAm").await.contains("keymiss events are not supported"));
+    run(&mut client, "SET b 1; CONFIG SET notify-keyspace-events EA; RPUSH l y").await;
+    expect(&mut subscriber, "0 rpush l").await;
+}
+
+#[tokio::test]
+async fn events_of_format_19_describe_changes_until_they_are_configured() {
+    let cluster = cluster_in(19).await;
+    let address = start(cluster.node(0).kv()).await;
+    let mut subscriber = Client::connect(address).await;
+    let mut client = Client::connect(address).await;
+    assert_eq!(client.ask("CONFIG GET notify-keyspace-events").await, r#"["notify-keyspace-events", "AKE"]"#);
     run(&mut client, "SET before 1").await;
     subscriber.ask("PSUBSCRIBE __keyevent@*").await;
     run(&mut client, "SET a 1; INCR a; HSET h f 1; SADD s m; RPUSH l x y; LPOP l; LPOP l; ZADD z 1 m 2 n").await;
@@ -68,7 +96,6 @@ async fn bitfield_notifies_if_any_write_changes_a_field() {
 async fn setting_selects_classes_and_channels_on_all_nodes() {
     let (mut subscriber, mut client) = two_clients().await;
     let get = "CONFIG GET notify-keyspace-events";
-    assert_eq!(subscriber.ask(get).await, r#"["notify-keyspace-events", "AKE"]"#);
     run(&mut client, "CONFIG SET notify-keyspace-events E$n").await;
     assert!(client.ask("CONFIG SET notify-keyspace-events Kq").await.contains("Invalid event class character"));
     assert_eq!(subscriber.ask(get).await, r#"["notify-keyspace-events", "$nE"]"#);
@@ -112,4 +139,16 @@ async fn events_of_a_large_command_arrive_in_order() {
     for key in &keys {
         expect(&mut subscriber, &format!("0 set {key}")).await;
     }
+}
+
+#[tokio::test]
+async fn clearing_everything_keeps_the_setting() {
+    let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
+    let mut client = Client::connect(start(kv.clone()).await).await;
+    run(&mut client, "CONFIG SET notify-keyspace-events El; SELECT 1; RPUSH l x").await;
+    for range in coracle_redis::copy::reserved() {
+        Level::new(kv.clone()).clear(range).await.unwrap();
+    }
+    assert_eq!(client.ask("DBSIZE").await, ":0");
+    assert_eq!(client.ask("CONFIG GET notify-keyspace-events").await, r#"["notify-keyspace-events", "lE"]"#);
 }

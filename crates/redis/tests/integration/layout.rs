@@ -13,6 +13,7 @@ use coracle_test_scope::{has_redis_7_0, require};
 
 use crate::{
     common::{Client, RedisServer, new_client, start},
+    events::cluster_in,
     hashes::{start_follower, wait_for_no_rows},
     lists::expect,
 };
@@ -20,8 +21,11 @@ use crate::{
 const LEN: usize = 1500;
 
 /// Returns a store whose sweeper does not run, and a client that has added a large sorted set under `old`.
-async fn with_large_set() -> (Arc<MemoryKv>, Level, Client) {
-    let kv = Arc::new(MemoryKv::new());
+async fn with_large_set() -> (Arc<dyn Kv>, Level, Client) {
+    add_large_set(Arc::new(MemoryKv::new())).await
+}
+
+async fn add_large_set(kv: Arc<dyn Kv>) -> (Arc<dyn Kv>, Level, Client) {
     let mut client = Client::connect(start_follower(kv.clone()).await).await;
     client.ask_long("ZADD old", (0..LEN).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
     (kv.clone(), Level::new(kv), client)
@@ -144,7 +148,8 @@ async fn copied_head_gives_no_access_to_the_rows_of_a_renamed_collection() {
 
 #[tokio::test]
 async fn changes_without_rows_at_home_have_events_and_the_sweeper_has_none() {
-    let (kv, db, mut client) = with_large_set().await;
+    let cluster = cluster_in(19).await;
+    let (kv, db, mut client) = add_large_set(cluster.node(0).kv()).await;
     let mut subscriber = Client::connect(start_follower(kv.clone()).await).await;
     subscriber.ask("PSUBSCRIBE __keyspace@0__:*").await;
     for request in ["ZREMRANGEBYRANK old 0 499", "RENAME old new", "ZADD new 1 a", "HSET h a 1", "EXPIRE h 1000"] {

@@ -179,7 +179,7 @@ async fn keyspace_events_reach_only_users_who_may_read_the_key() {
     log_in(&users, &mut subscriber, "chat", &[read("!redis!m"), read("a:")]).await;
     subscriber.ask("PSUBSCRIBE *").await;
     admin.ask("HELLO 3 AUTH admin admin").await;
-    admin.ask("SUBSCRIBE __keyevent@0__:expired").await;
+    admin.ask("CONFIG SET notify-keyspace-events KEA").await;
     for request in ["SET b:secret 1", "HSET b:hash f 1", "SET a:1 1"] {
         admin.ask(request).await;
     }
@@ -191,6 +191,16 @@ async fn keyspace_events_reach_only_users_who_may_read_the_key() {
     admin.ask("SET a:2 1").await;
     admin.ask("SET c:1 1").await;
     assert_eq!(subscriber.reply().await, r#"["pmessage", "*", "__keyspace@0__:c:1", "set"]"#);
+}
+
+#[tokio::test]
+async fn user_who_cannot_enable_events_is_told_unless_they_are_enabled() {
+    let (_, [mut client, mut admin]) = start().await;
+    admin.ask("AUTH admin admin").await;
+    client.ask("AUTH app app").await;
+    assert!(client.ask("CONFIG SET notify-keyspace-events En").await.starts_with("-NOPERM"));
+    admin.ask("CONFIG SET notify-keyspace-events Egn").await;
+    assert_eq!(client.ask("CONFIG SET notify-keyspace-events En").await, "+OK");
 }
 
 #[tokio::test]

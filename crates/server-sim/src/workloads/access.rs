@@ -59,7 +59,7 @@ fn knock(client: &mut Client) {
         for host in (1..=client.shape().nodes).filter(|host| client.shape().without_redis != Some(*host)) {
             for _ in 0..KNOCKS_MAX {
                 let reply = Redis::open(&client.clients, host).and_then(|mut redis| {
-                    redis.send(&[vec!["READONLY"], vec!["GET", KEY]]);
+                    redis.send(&[vec!["CLIENT", "CONSISTENCY", "STALE"], vec!["GET", KEY]]);
                     redis.receive().and_then(|_| redis.receive())
                 });
                 match reply {
@@ -109,7 +109,7 @@ fn redis(client: &mut Client, user: User, is_write: bool) -> Outcome<()> {
     let host = client.redis_host();
     let mut redis = Redis::open(&client.clients, host)?;
     let login = client.clients.greeting(user);
-    let commands = [&login, "READONLY", request].map(|line| line.split(' ').collect::<Vec<_>>());
+    let commands = [&login, "CLIENT CONSISTENCY STALE", request].map(|line| line.split(' ').collect::<Vec<_>>());
     redis.send(&commands);
     match [(); 3].map(|()| redis.receive()) {
         [.., Ok(Reply::Error(why))] => Err(Failure::Denied(why)),

@@ -60,6 +60,13 @@ impl Workload for Commands {
         let database = &mut *self.0.lock();
         while client.think(2) && *database < DATABASES {
             let Ok(mut pair) = connect(client, *database) else { continue };
+            if client.shape().has_etcd && client.rng.u8(..8) == 0 {
+                match pair[0].call(&["FLUSHALL"]) {
+                    Ok(Reply::Error(_)) => count("flushes refused"),
+                    Ok(reply) => violation(format_args!("FLUSHALL beside etcd clients returned {reply:?}")),
+                    Err(_) => continue,
+                }
+            }
             let units: Vec<Unit> = (0..PIPELINE_LEN).map(|_| unit(client, &mut generator, *database)).collect();
             if compare(client, &mut pair, &units).is_err() {
                 count("databases left after an unknown outcome");

@@ -81,16 +81,15 @@ impl Workload for Messages {
 
 impl Messages {
     pub(super) fn new(clients: &Clients, rng: &mut Rng) -> Messages {
-        // Without this setting, nodes derive the events. With it, every write runs as a procedure.
-        if rng.u8(..3) == 0 {
-            let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
-            eventually("keyspace notifications are selected", || {
-                let reply =
-                    Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", "KEA"])?;
-                ensure!(reply == Reply::text("OK"), "{reply:?}");
-                Ok(())
-            });
-        }
+        // With `KEA`, every write runs as a procedure. With `Kn`, nodes derive the events from the changes.
+        let classes = if rng.u8(..3) == 0 { "KEA" } else { "Kn" };
+        let host = if clients.shape.without_redis == Some(1) { 2 } else { 1 };
+        eventually("keyspace notifications are selected", || {
+            let reply =
+                Redis::connect(clients, ADMIN, host)?.call(&["CONFIG", "SET", "notify-keyspace-events", classes])?;
+            ensure!(reply == Reply::text("OK"), "{reply:?}");
+            Ok(())
+        });
         let topics = [false, true].map(|is_keyspace| Topic { is_keyspace, ..Topic::default() });
         Messages { nodes: clients.shape.nodes.into(), topics }
     }
@@ -129,6 +128,10 @@ impl Topic {
 
     fn publish(&self, client: &mut Client, message: &str) -> Outcome<()> {
         let key = format!("{CHANNEL}/{message}");
+        if self.is_keyspace && message == LAST {
+            // This message is repeated, and only a new key has the event `new`.
+            client.redis(|redis| redis.call(&["DEL", &key]))?;
+        }
         let command = if self.is_keyspace { ["SET", &key, "1"] } else { ["PUBLISH", CHANNEL, message] };
         if let Reply::Error(error) = client.redis(|redis| redis.call(&command))? {
             violation(format_args!("{command:?}: {error}"));

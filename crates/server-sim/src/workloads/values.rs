@@ -299,7 +299,7 @@ fn read_stale(etcd: &Etcd, Range { start, end }: Range<String>) -> Outcome<Found
 
 fn get_stale(redis: &mut Redis, keys: Range<usize>, is_scripted: bool) -> Outcome<Found> {
     let keys: Vec<_> = keys.map(key).collect();
-    redis.call(&["READONLY"])?;
+    redis.call(&["CLIENT", "CONSISTENCY", "STALE"])?;
     let count = keys.len().to_string();
     let script = ["EVAL_RO", "return redis.call('MGET', unpack(KEYS))", &count];
     let command: &[&str] = if is_scripted { &script } else { &["MGET"] };

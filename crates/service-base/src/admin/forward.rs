@@ -82,6 +82,9 @@ pub(crate) struct Description {
     pub(crate) sentinel_host: String,
     #[prost(uint32, tag = "10")]
     pub(crate) sentinel_port: u32,
+    /// Versions before 0.2.0 send none.
+    #[prost(bool, optional, tag = "11")]
+    pub(crate) serves_etcd: Option<bool>,
 }
 
 /// A member's latest known [`Appointment`]. It is also the request for a [`Description`].
@@ -228,6 +231,7 @@ impl LocalNode {
             is_impaired,
             is_disk_low: status.is_full || self.node.disk_usage().is_some_and(|disk| disk.is_low()),
             is_damaged: status.damaged_entries > 0 || self.node.is_rebuilding(),
+            serves_etcd: Some(self.settings.serves_etcd),
         }
     }
 

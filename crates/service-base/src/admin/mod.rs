@@ -62,6 +62,7 @@ pub(crate) struct NodeSettings {
     pub(crate) budget: coracle_listener::Budget,
     /// The public key that verifies this process's etcd tokens.
     pub(crate) token_key: Vec<u8>,
+    pub(crate) serves_etcd: bool,
     /// The client ports' certificates.
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<coracle::transport::tls::Tls>,

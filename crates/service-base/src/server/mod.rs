@@ -367,7 +367,8 @@ impl Listeners {
         let access = AccessControl::new(node.kv(), node.data_dir())?.follow(node, &mut feed).await;
         let completeness = access.completeness.clone();
         let key = SigningKey::generate()?;
-        let settings = NodeSettings { completeness, token_key: key.public().to_vec(), ..self.settings };
+        let serves_etcd = self.grpc.as_ref().is_some_and(|port| port.limits.serves_etcd);
+        let settings = NodeSettings { completeness, token_key: key.public().to_vec(), serves_etcd, ..self.settings };
         let local = LocalNode::start(node.clone(), settings);
         feed.spawn(access.audit.clone().follow_members(node.observe(coracle::Detail::Changes)));
         local.start_monitor(&mut feed);

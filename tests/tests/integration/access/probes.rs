@@ -44,7 +44,7 @@ impl Redis {
 
     /// Reads a key from the node's own state.
     pub(super) fn get_stale(&mut self, key: &str) -> String {
-        self.ask("READONLY");
+        self.ask("CLIENT CONSISTENCY STALE");
         self.ask(&format!("GET {key}"))
     }
 }

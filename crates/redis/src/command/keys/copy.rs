@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use coracle_kv::{Expiry, KeyRange};
 
-use super::{first_keys, in_database};
+use super::{first_keys, flush::check_unshared, in_database};
 use crate::{
     command::{Arguments, Outcome},
     data::{
@@ -127,6 +127,7 @@ pub(super) fn swapdb(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let mut names = BTreeSet::new();
     for database in [one, other] {
         db.check_access(&keys::stored(database, &Bytes::new()), true)?;
+        check_unshared(db, database)?;
         let found = in_database(db, database, |db| first_keys(db, KeyRange::all(), SWAPPED_KEYS_MAX + 1))?;
         if found.len() > SWAPPED_KEYS_MAX {
             let problem = format!("ERR database {database} is too large to swap: maximum {SWAPPED_KEYS_MAX} keys");

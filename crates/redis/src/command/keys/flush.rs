@@ -63,8 +63,19 @@ pub(super) fn resume(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     run(db, databases, range, SMALL_STEP)
 }
 
+/// Fails if emptying a database would delete locks or etcd's data.
+pub(super) fn check_unshared(db: &mut Db<'_>, database: u32) -> Result<()> {
+    if database != 0 {
+        return Ok(());
+    }
+    // Only an attempt that may scan has pinned its revision. A key that gets a lease after that is a conflict.
+    in_database(db, database, |db| db.keys(KeyRange::all(), false))?;
+    (db.settings().flush_refusal)()?.map_or(Ok(()), |refusal| Err(refusal.into()))
+}
+
 /// Deletes `range` in the first database, and everything in the others.
 fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: Step) -> Outcome {
+    check_unshared(db, databases.start)?;
     for database in databases.clone() {
         let rest = in_database(db, database, |db| erase(db, range, &mut step))?;
         if !db.is_nested {
