@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use crate::cli::{Served, coracle, run};
 
 mod interruptions;
+mod sources;
 
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../rdb/samples/redis-7.4.rdb");
 
@@ -64,12 +65,17 @@ impl Drop for Importer {
 }
 
 fn start_redis() -> (Port, (Process, TempDir)) {
+    start_redis_with(&[])
+}
+
+fn start_redis_with(options: &[&str]) -> (Port, (Process, TempDir)) {
     // Another process can take the port before the server does, which then exits.
     for _ in 0..10 {
         let port = ports::free().to_string();
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new(redis_server());
         command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--databases", "20"]);
+        command.args(options);
         command.args(["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes", "--dir"]);
         let server = Process::start_guarded(command.arg(directory.path()), &directory.path().join("log")).unwrap();
         let is_ready = || server.output().contains("Ready to accept connections").then_some(());
@@ -82,7 +88,11 @@ fn start_redis() -> (Port, (Process, TempDir)) {
 }
 
 fn start_node() -> (Port, Served) {
-    let node = Served::start(&["--storage", "memory:", "--redis", "127.0.0.1:0", "--etcd", "--json"]);
+    start_node_with(&["--etcd"])
+}
+
+fn start_node_with(options: &[&str]) -> (Port, Served) {
+    let node = Served::start(&[&["--storage", "memory:", "--redis", "127.0.0.1:0", "--json"], options].concat());
     let ready: Json = serde_json::from_str(&node.ready).unwrap();
     (Port::connect(ready["redis"].as_str().unwrap()).unwrap(), node)
 }
@@ -136,6 +146,27 @@ fn whatever_cannot_be_imported_is_named_and_left_out_whole() {
         assert!(err.contains(&format!("{subject}: not copied")), "{err}");
     }
     assert_eq!(port.query::<Vec<String>>("KEYS *"), ["good"]);
+}
+
+#[test]
+fn overwrite_keeps_the_old_value_of_a_key_that_cannot_be_copied() {
+    require!(has_redis());
+    let (mut source, _server) = start_redis();
+    let (mut port, _node) = start_node();
+    source.script(
+        "for n = 1, 300 do redis.call('rpush', 'list', string.rep('x', n == 299 and 2000000 or 10000)) end
+        redis.call('set', 'string', string.rep('x', 2000000))
+        redis.call('set', 'expiring', '\\0redis hash\\0', 'ex', 5000)
+        for n = 1, 1100 do redis.call('sadd', 'set' .. n, 'new') end
+        redis.call('expire', 'set1', 5000)",
+    );
+    port.run(&["MSET list old string old expiring old", "SADD set1 old"]);
+    let (code, out, err) = import(&source.address, &port, &["--overwrite"]);
+    assert!(code == 65 && out == "imported 1100 keys\n" && err.contains("3 problems"), "{code} {out}{err}");
+    assert_eq!(port.query::<Vec<String>>("MGET list string expiring"), ["old"; 3]);
+    assert_eq!(port.query::<Vec<String>>("SMEMBERS set1"), ["new"]);
+    assert_eq!([port.query::<i64>("TTL expiring"), port.query("DBSIZE")], [-1, 1103]);
+    assert!(port.query::<i64>("TTL set1") > 0);
 }
 
 #[test]
@@ -333,6 +364,6 @@ fn file_from_redis_8_is_imported_without_its_arrays_and_vector_sets() {
     for text in ["\"array\": not copied", "\"ring\": not copied", "\"vectors\": not copied", "XADD IDMP"] {
         assert!(err.contains(text), "{err}");
     }
-    assert_eq!(port.query::<u64>("EXISTS array"), 0);
+    assert_eq!(port.query::<String>("GET array"), "old");
     assert_eq!(port.query::<Vec<String>>("XCLAIM released g d 1000000 1-0 JUSTID"), ["1-0"]);
 }

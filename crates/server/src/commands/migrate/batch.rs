@@ -11,9 +11,9 @@ use crate::common::exit::{Code, Failure, Outcome};
 
 /// Commands that a target accepts if the source did, unless it rejects their whole transaction.
 const PLAIN_COMMANDS: &str = "decr decrby del geoadd getdel getset hdel hincrby hmset hpersist hpexpireat hset hsetnx \
-    incr incrby linsert lmove lpop lpush lpushx lrem lset ltrim mset msetnx persist pexpireat pfadd rpop rpoplpush \
-    rpush rpushx sadd sdiffstore set setnx sinterstore smove srem sunionstore unlink xack xdel xsetid zadd zincrby \
-    zpopmax zpopmin zrem zremrangebylex zremrangebyrank zremrangebyscore";
+    incr incrby linsert lmove lpop lpush lpushx lrem lset ltrim mset msetnx persist pexpireat pfadd rename rpop \
+    rpoplpush rpush rpushx sadd sdiffstore set setnx sinterstore smove srem sunionstore unlink xack xdel xsetid zadd \
+    zincrby zpopmax zpopmin zrem zremrangebylex zremrangebyrank zremrangebyscore";
 /// A cluster's limit for the names of consumers and their groups.
 const NAME_BYTES_MAX: usize = 16 << 10;
 

@@ -54,7 +54,7 @@ fn keys(request: &[Bytes]) -> (&[Bytes], Vec<&Bytes>) {
     let count = || request.get(2).and_then(|word| number(word)).unwrap_or(0);
     let name = request.first().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).unwrap_or_default();
     let (sources, written) = match &*name {
-        "rename" | "renamenx" | "lmove" | "rpoplpush" | "smove" => (words(1, 1), words(1, 2)),
+        "rename" | "renamenx" | "lmove" | "lmovem" | "rpoplpush" | "smove" => (words(1, 1), words(1, 2)),
         "move" => (words(1, 1), words(1, 1)),
         "copy" => (words(1, 1), words(2, 1)),
         "sinterstore" | "sunionstore" | "sdiffstore" | "pfmerge" => (words(2, usize::MAX), words(1, 1)),

@@ -1,6 +1,7 @@
 //! Applies a source's changes until the operator switches over.
 
 use std::{
+    collections::HashSet,
     process,
     sync::{
         Arc,
@@ -9,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use bytesize::ByteSize;
 use coracle_rdb::Key;
 use redis::Parser;
@@ -17,10 +19,10 @@ use serde_json::json;
 use super::{
     connection::{Request, encoded_len, number, read_request},
     deadlines::{DELAY_MILLIS, unix_millis},
-    loader::Loader,
+    loader::{Existing, Loader},
     replica::Replica,
     report,
-    rewrite::Rewriter,
+    rewrite::{Rewriter, unsupported_type},
     target::Purpose,
 };
 use crate::common::{
@@ -40,7 +42,7 @@ const DELETIONS: [&str; 3] = ["del", "unlink", "hdel"];
 /// Follows the source until a signal arrives, and restores the TTLs. Returns the number of changes.
 pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64, acknowledges: bool) -> Outcome<u64> {
     let stop = watch_signals(loader)?;
-    loader.replaces = true;
+    loader.existing = Existing::Delete;
     loader.target.report.note("Following changes. To switch over, stop the applications' writes, then press Ctrl-C.");
     let offset = replica.start;
     let mut follower = Follower {
@@ -52,6 +54,7 @@ pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64, ackno
         is_in_transaction: false,
         changes: 0,
         acknowledges,
+        unsupported: HashSet::new(),
     };
     let gap = follower.run(&stop).map_err(report::incomplete)?;
     let Loader { target, deadlines, .. } = &mut *follower.loader;
@@ -94,6 +97,8 @@ struct Follower<'a> {
     changes: u64,
     /// Whether the source learns which changes have been applied.
     acknowledges: bool,
+    /// The keys whose unsupported type has been reported, which the limit on problems bounds.
+    unsupported: HashSet<(u64, Option<Bytes>)>,
 }
 
 impl Follower<'_> {
@@ -169,6 +174,10 @@ impl Follower<'_> {
             return Ok(());
         }
         self.changes += 1;
+        if let Some(reason) = unsupported_type(name) {
+            let is_new = self.unsupported.insert((database, request.get(1).cloned()));
+            return if is_new { loader.target.skip_change(database, &request, reason) } else { Ok(()) };
+        }
         match name {
             "restore" | "restore-asking" => self.restore(&request),
             "eval" | "evalsha" => {

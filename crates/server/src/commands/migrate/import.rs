@@ -30,7 +30,7 @@ use crate::common::{
 const END_MARK_BYTES: usize = 40;
 
 const HELP: &str = "\
-Copies all databases, with TTLs, consumer groups and functions, from Redis 6 to 8.8 or Valkey.
+Copies all databases, with TTLs, consumer groups and functions, from Redis 6 to 8.10 or Valkey.
 Whatever cannot be copied is named on standard error, and the command then exits with 65.
 Data from a running server or a pipe passes through temporary files in TMPDIR.
 
@@ -58,6 +58,9 @@ pub(crate) struct ImportRedisArgs {
     /// Import into a cluster that has data, and replace the keys with the same names
     #[arg(long)]
     overwrite: bool,
+    /// Import one shard of a Redis Cluster. Import each further shard with --overwrite too
+    #[arg(long, conflicts_with = "follow")]
+    shard: bool,
     #[command(flatten)]
     remote: RemoteArgs,
 }
@@ -76,9 +79,9 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     if !args.overwrite {
         target.require_empty(!args.follow)?;
     }
-    let mut loader = Loader::new(target, Deadlines::new(args.follow, true), args.overwrite);
+    let mut loader = Loader::new(target, Deadlines::new(args.follow, true), args.overwrite)?;
     let Some(server) = server else {
-        load_file(&mut loader, path)?;
+        load_file(&mut loader, path, args.shard)?;
         let (json, summary) = loader.finish("imported").map_err(report::incomplete)?;
         return loader.target.report.finish(cluster, json, summary);
     };
@@ -88,9 +91,11 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
         // A slot that moves to another shard would be deleted here.
         if args.follow {
             return Err(Failure::new(Code::Usage, "--follow cannot follow a shard of a Redis Cluster")
-                .hint("Stop the applications' writes, and import each shard in turn with --overwrite."));
+                .hint("Stop the applications' writes, and import each shard in turn with --shard --overwrite."));
         }
-        loader.target.report.note("This server is one shard of a Redis Cluster. Import the others with --overwrite.");
+        if !args.shard {
+            return Err(only_a_shard());
+        }
     }
     if args.follow && info.master().is_some() {
         let hint =
@@ -116,6 +121,11 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     loader.target.report.finish(cluster, json, summary)
 }
 
+fn only_a_shard() -> Failure {
+    Failure::new(Code::Usage, "the source is only one shard of a Redis Cluster")
+        .hint("Import each shard in turn with --shard --overwrite.")
+}
+
 /// Counts the bytes that have been read.
 struct Counted<'a>(&'a File, &'a Cell<u64>);
 
@@ -125,7 +135,7 @@ impl Read for Counted<'_> {
     }
 }
 
-fn load_file(loader: &mut Loader, path: &Path) -> Outcome {
+fn load_file(loader: &mut Loader, path: &Path, may_be_shard: bool) -> Outcome {
     let Input { name, mut reader, bytes } = Input::open(path)?;
     let unreadable = |error| Failure::io(format_args!("could not read {name}"), &error);
     let file = if bytes.is_some() && path != Path::new("-") {
@@ -145,7 +155,8 @@ fn load_file(loader: &mut Loader, path: &Path) -> Outcome {
         Ok(BufReader::with_capacity(256 << 10, Counted(&file, &position)))
     };
     let mut input = from_start()?;
-    check(&mut input, &mut loader.target.report, share).and_then(|()| require_end(input)).map_err(|mut failure| {
+    let checked = check(&mut input, may_be_shard, &mut loader.target.report, share);
+    checked.and_then(|()| require_end(input)).map_err(|mut failure| {
         failure.message = format!("{name}: {}", failure.message);
         failure.note("Nothing was copied.")
     })?;
@@ -162,15 +173,28 @@ fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
     })
 }
 
-/// Reads a whole file, so that damage is found before the first write.
-fn check(input: impl Read, report: &mut Report, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome {
+/// Reads a whole file, so that damage or missing data is found before the first write.
+fn check(
+    input: impl Read,
+    may_be_shard: bool,
+    report: &mut Report,
+    share: impl Fn(u64) -> Option<(u64, u64)>,
+) -> Outcome {
     let mut reader = open(input)?;
     let mut keys = 0;
-    while let Some(part) = reader.part()? {
+    loop {
+        let part = reader.part()?;
+        if reader.is_aof_base() {
+            return Err(Failure::new(Code::Usage, "this is the base of an append-only file, without the later writes")
+                .hint("Import from the running server, or run BGSAVE there and import its dump.rdb."));
+        }
+        if reader.is_shard() && !may_be_shard {
+            return Err(only_a_shard());
+        }
+        let Some(part) = part else { return Ok(()) };
         report.keys("checking", keys, share(keys))?;
         keys += u64::from(matches!(part, Part::Key(..)));
     }
-    Ok(())
 }
 
 fn require_end(input: impl Read) -> Outcome {

@@ -15,6 +15,7 @@ use super::{
     connection::{Request, encode, read_request},
     deadlines::{Deadlines, unix_millis},
     report::key_name,
+    staging::Staging,
     target::{Purpose, Target, weight},
 };
 use crate::common::{
@@ -45,11 +46,30 @@ pub(super) fn temporary_file_failure(error: io::Error) -> Failure {
     Failure::io("cannot use a temporary file", &error).hint("Set TMPDIR to a directory with enough free space.")
 }
 
+/// The treatment of a key that the target may already have.
+pub(super) enum Existing {
+    /// The target was empty.
+    None,
+    /// The old value is deleted first.
+    Delete,
+    /// The old value stays unless the new one can be copied.
+    Replace(Staging),
+}
+
+impl Existing {
+    pub(super) fn new(target: &mut Target, overwrites: bool) -> Outcome<Existing> {
+        Ok(match overwrites {
+            false => Existing::None,
+            true if target.may_use_temporary_keys()? => Existing::Replace(Staging::new()),
+            true => Existing::Delete,
+        })
+    }
+}
+
 pub(super) struct Loader {
     pub(super) target: Target,
     pub(super) deadlines: Deadlines,
-    /// Whether the target may already have a key.
-    pub(super) replaces: bool,
+    pub(super) existing: Existing,
     pub(super) keys: u64,
     expired: u64,
 }
@@ -57,6 +77,8 @@ pub(super) struct Loader {
 /// A key that is being written.
 struct Writing<'a> {
     key: &'a Key,
+    /// The name under which it is written.
+    name: Bytes,
     kind: Kind,
     /// Elements that have not been queued yet, and their weight.
     piece: (Vec<Bytes>, usize),
@@ -68,8 +90,9 @@ struct Writing<'a> {
 }
 
 impl Loader {
-    pub(super) fn new(target: Target, deadlines: Deadlines, replaces: bool) -> Loader {
-        Loader { target, deadlines, replaces, keys: 0, expired: 0 }
+    pub(super) fn new(mut target: Target, deadlines: Deadlines, overwrites: bool) -> Outcome<Loader> {
+        let existing = Existing::new(&mut target, overwrites)?;
+        Ok(Loader { target, deadlines, existing, keys: 0, expired: 0 })
     }
 
     /// Copies a key. `read` provides its items, and returns the size of an element that it had to leave out.
@@ -87,19 +110,31 @@ impl Loader {
             self.expired += 1;
             return Ok(());
         }
-        if self.replaces {
-            self.push(key, request!["DEL", key.name.clone()])?;
-        }
+        let name = match &mut self.existing {
+            Existing::Delete => self.push(key, request!["DEL", key.name.clone()]).map(|()| key.name.clone())?,
+            // A single `SET` needs no staging.
+            Existing::Replace(staging) if kind != Kind::String || deadline.is_some() => {
+                staging.add(&mut self.target, key)?
+            }
+            _ => key.name.clone(),
+        };
         self.keys += 1;
         let is_shortened = deadline.is_some_and(|(_, is_shortened)| is_shortened);
-        let mut writing =
-            Writing { key, kind, piece: (Vec::new(), 0), field_deadlines: Vec::new(), entries: None, is_shortened };
+        let mut writing = Writing {
+            key,
+            name,
+            kind,
+            piece: (Vec::new(), 0),
+            field_deadlines: Vec::new(),
+            entries: None,
+            is_shortened,
+        };
         if let Some(size) = read(&mut |item| self.add(&mut writing, item))? {
             return self.target.give_up(key.database, &key.name, format_args!("value too large: {size} bytes"));
         }
         self.push_piece(&mut writing)?;
         if let Some((at, _)) = deadline {
-            self.push(key, request!["PEXPIREAT", key.name.clone(), at.to_string()])?;
+            self.push(key, request!["PEXPIREAT", writing.name.clone(), at.to_string()])?;
         }
         if writing.is_shortened { self.report_shortened(key.database, &key.name) } else { Ok(()) }
     }
@@ -123,7 +158,11 @@ impl Loader {
 
     /// Waits until all keys have been written, and returns a summary.
     pub(super) fn finish(&mut self, verb: &str) -> Outcome<(Json, String)> {
-        let keys = self.keys.saturating_sub(self.target.delete_failed()?);
+        let failures = match &mut self.existing {
+            Existing::Replace(staging) => staging.commit(&mut self.target).map(|()| self.target.failures())?,
+            _ => self.target.delete_failed()?,
+        };
+        let keys = self.keys.saturating_sub(failures);
         let expired = self.expired;
         self.target.confirm()?;
         let libraries = self.target.libraries;
@@ -149,7 +188,7 @@ impl Loader {
             Item::Entry(entry) => return writing.keep(entry).map_err(temporary_file_failure),
             Item::State(state) => return self.push_stream(writing, state),
         };
-        let weight = weight(&writing.key.name, &words);
+        let weight = weight(&writing.name, &words);
         if writing.piece.1 + weight > PIECE_WEIGHT {
             self.push_piece(writing)?;
         }
@@ -173,11 +212,11 @@ impl Loader {
             Kind::Hash => "HSET",
             Kind::Stream => return Ok(()),
         };
-        self.push(key, request![command, key.name.clone()].into_iter().chain(words).collect())?;
+        self.push(key, request![command, writing.name.clone()].into_iter().chain(words).collect())?;
         for fields in mem::take(&mut writing.field_deadlines).chunk_by(|one, other| one.1 == other.1) {
             let at = fields[0].1.to_string();
             let count = fields.len().to_string();
-            let start = request!["HPEXPIREAT", key.name.clone(), at, "FIELDS", count];
+            let start = request!["HPEXPIREAT", writing.name.clone(), at, "FIELDS", count];
             self.push(key, start.into_iter().chain(fields.iter().map(|(name, _)| name.clone())).collect())?;
         }
         Ok(())
@@ -187,7 +226,7 @@ impl Loader {
     /// time, or make an ID pending whose entry has been deleted.
     fn push_stream(&mut self, writing: &mut Writing<'_>, mut state: StreamState) -> Outcome {
         let key = writing.key;
-        let name = || writing.key.name.clone();
+        let name = || writing.name.clone();
         let mut room = RESTORED_PENDING_MAX;
         let mut set_id = request!["XSETID", name(), mem::take(&mut state.last_id).to_string()];
         if self.target.major_version >= 7 {
@@ -231,6 +270,6 @@ impl Writing<'_> {
         let create = || (BufWriter::new(SpooledTempFile::new(ENTRIES_IN_MEMORY_BYTES)), 0);
         let (file, count) = self.entries.get_or_insert_with(create);
         *count += 1;
-        file.write_all(&encode(&[request!["XADD", self.key.name.clone(), id.to_string()], words].concat()))
+        file.write_all(&encode(&[request!["XADD", self.name.clone(), id.to_string()], words].concat()))
     }
 }

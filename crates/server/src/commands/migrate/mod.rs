@@ -24,6 +24,7 @@ mod replica;
 mod report;
 mod rewrite;
 mod spool;
+mod staging;
 mod target;
 
 use clap::Subcommand;

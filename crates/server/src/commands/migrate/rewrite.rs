@@ -22,6 +22,25 @@ fn is_one_of(word: &[u8], options: &[&str]) -> bool {
     options.iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()))
 }
 
+/// Returns why a command cannot be applied, if it writes a data type that a cluster lacks. `name` is in lower case.
+pub(super) fn unsupported_type(name: &str) -> Option<&'static str> {
+    match name {
+        "ardel" | "ardelrange" | "arinsert" | "armset" | "arring" | "arseek" | "arset" => {
+            Some("arrays are not supported")
+        }
+        "vadd" | "vrem" | "vsetattr" => Some("vector sets are not supported"),
+        _ => name.contains('.').then_some("modules are not supported"),
+    }
+}
+
+/// Separates `FIELDS`, a count and the fields from the options, which Redis 8 accepts on both sides of them.
+fn split_fields(words: &[Bytes], words_per_field: usize) -> Option<(Request, &[Bytes])> {
+    let (before, rest) = words.split_at(words.iter().position(|word| is_one_of(word, &["FIELDS"]))?);
+    let len = number::<usize>(rest.get(1)?)?.checked_mul(words_per_field)?;
+    let (fields, after) = rest.split_at_checked(len.checked_add(2)?)?;
+    Some(([before, after].concat(), fields))
+}
+
 impl Rewriter<'_> {
     /// Returns the commands with the same effect, or `None` if the command is malformed. `name` is in lower case.
     pub(super) fn rewrite(&mut self, name: &str, request: Request) -> Option<Vec<Request>> {
@@ -42,22 +61,15 @@ impl Rewriter<'_> {
                 request!["PEXPIREAT", key.clone(), self.deadline(name, time, false)?]
             }
             ("hexpire" | "hpexpire" | "hexpireat" | "hpexpireat", [key, time, rest @ ..]) => {
-                [&request!["HPEXPIREAT", key.clone(), self.deadline(&name[1..], time, true)?], rest].concat()
+                let (condition, fields) = split_fields(rest, 1)?;
+                let start = request!["HPEXPIREAT", key.clone(), self.deadline(&name[1..], time, true)?];
+                [&start, &condition, fields].concat()
             }
             ("hsetex" | "hgetex", [key, rest @ ..]) => {
-                // Redis 8 accepts options on both sides of the fields.
-                let (before, rest) = rest.split_at(rest.iter().position(|word| is_one_of(word, &["FIELDS"]))?);
-                let words = number::<usize>(rest.get(1)?)?.checked_mul(if name == "hsetex" { 2 } else { 1 })?;
-                let (fields, after) = rest.split_at_checked(words.checked_add(2)?)?;
-                [&[request[0].clone(), key.clone()], &self.options(&[before, after].concat(), true)?[..], fields]
-                    .concat()
+                let (options, fields) = split_fields(rest, if name == "hsetex" { 2 } else { 1 })?;
+                [&[request[0].clone(), key.clone()], &self.options(&options, true)?[..], fields].concat()
             }
-            ("xadd" | "xtrim", _) => without_hints(request),
-            ("xdelex", [key, ids, count, rest @ ..])
-                if is_one_of(ids, &["IDS"]) && number(count) == Some(rest.len()) =>
-            {
-                return Some(split("xdel", [&request!["XDEL", key.clone()], rest].concat()));
-            }
+            ("xadd" | "xtrim", _) => return Some(Vec::from_iter(without_hints(request))),
             // These only maintain the cache for `XADD IDMP`.
             ("xcfgset" | "xidmprecord", _) => return Some(Vec::new()),
             _ => return Some(split(name, request)),
@@ -91,11 +103,15 @@ impl Rewriter<'_> {
     }
 }
 
-/// Removes the options that do not affect a replicated `XADD` or `XTRIM`. The source has made the trimming exact and
-/// dropped the duplicates, and `KEEPREF` is the default.
-fn without_hints(mut request: Request) -> Request {
+/// Removes the options that do not affect a replicated `XADD` or `XTRIM`. The source has made the trimming exact,
+/// and `KEEPREF` is the default.
+///
+/// Returns `None` for a retry that the source has recognized. It sends that too, but has not replaced `*` with an ID.
+fn without_hints(mut request: Request) -> Option<Request> {
     let mut at = 2;
+    let mut is_idempotent = false;
     while let Some(option) = request.get(at) {
+        is_idempotent |= is_one_of(option, &["IDMP", "IDMPAUTO"]);
         if is_one_of(option, &["LIMIT", "IDMPAUTO"]) {
             request.drain(at..request.len().min(at + 2));
         } else if is_one_of(option, &["IDMP"]) {
@@ -104,13 +120,14 @@ fn without_hints(mut request: Request) -> Request {
             request.remove(at);
         } else if is_one_of(option, &["MAXLEN", "MINID"]) {
             at += if request.get(at + 1).is_some_and(|word| is_one_of(word, &["=", "~"])) { 3 } else { 2 };
-        } else if is_one_of(option, &["NOMKSTREAM"]) {
+        } else if is_one_of(option, &["NOMKSTREAM", "DELREF", "ACKED"]) {
             at += 1;
         } else {
             break;
         }
     }
-    request
+    let is_retry = is_idempotent && request.get(at).is_some_and(|id| id == "*");
+    (!is_retry).then_some(request)
 }
 
 /// Splits a command with many elements into commands that each fit into a log entry.
@@ -168,7 +185,10 @@ mod tests {
             ("hsetex k fields 1 a b PXAT 3", "hsetex k PXAT 86400003 fields 1 a b"),
             ("xadd s keepref idmp p i 1-1 idmp 2", "xadd s 1-1 idmp 2"),
             ("xtrim s minid 5 keepref", "xtrim s minid 5"),
-            ("xdelex s ids 2 1-1 2-1", "XDEL s 1-1 2-1"),
+            ("xadd s maxlen 5 idmp p i * f v", ""),
+            ("xadd s acked idmpauto p * f v", ""),
+            ("xadd s delref maxlen = 1 limit 5 idmp * * 1-1 * *", "xadd s delref maxlen = 1 1-1 * *"),
+            ("hpexpireat k 3 FIELDS 1 f nx", "HPEXPIREAT k 86400003 nx FIELDS 1 f"),
             ("xadd s nomkstream maxlen = 5 limit 9 1-1 limit 2", "xadd s nomkstream maxlen = 5 1-1 limit 2"),
         ] {
             assert_eq!(rewrite(line).unwrap().join(", "), expected);

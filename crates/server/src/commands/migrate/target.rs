@@ -59,6 +59,16 @@ impl Command {
     fn is_claim(&self) -> bool {
         matches!(self.purpose, Purpose::Key(_)) && self.request[0] == "XCLAIM"
     }
+
+    /// Returns whether an error only says that a [staged](super::staging) key has expired before it was renamed.
+    fn has_expired(&self, error: &str) -> bool {
+        matches!(self.purpose, Purpose::Key(_)) && self.request[0] == "RENAME" && error.ends_with("no such key")
+    }
+
+    /// Returns the key that the command copies, which it may write under another name.
+    fn key(&self) -> &Bytes {
+        if let Purpose::Key(key) = &self.purpose { key } else { &self.request[1] }
+    }
 }
 
 /// A batch that has been sent.
@@ -195,6 +205,14 @@ impl Target {
         Ok(())
     }
 
+    /// Returns whether the user may write keys that the source lacks, such as a checkpoint.
+    pub(super) fn may_use_temporary_keys(&mut self) -> Outcome<bool> {
+        Ok(match self.may_checkpoint {
+            Some(known) => known,
+            None => *self.may_checkpoint.insert(Checkpoint::is_permitted(&mut self.connection)?),
+        })
+    }
+
     /// Waits for the batch in flight, and sends the next one.
     fn send_batch(&mut self) -> Outcome {
         if let Some((batch, sent)) = self.in_flight.take() {
@@ -204,10 +222,7 @@ impl Target {
         if batch.is_empty() {
             return Ok(());
         }
-        let has_checkpoint = match self.may_checkpoint {
-            Some(known) => known,
-            None => *self.may_checkpoint.insert(Checkpoint::is_permitted(&mut self.connection)?),
-        };
+        let has_checkpoint = self.may_use_temporary_keys()?;
         let sent = self.send(&batch, has_checkpoint)?;
         self.in_flight = Some((batch, sent));
         self.batch_weight = 0;
@@ -282,6 +297,7 @@ impl Target {
             // The checkpoint itself may have exceeded the limit or the quota.
             _ if has_checkpoint && (batch.len() == 1 || is_fatal(error)) => self.execute(batch, false),
             _ if is_fatal(error) => Err(self.connection.server.refused(b"a write", error)),
+            [command] if command.has_expired(error) => Ok(()),
             [command] => self.reject(command, error),
             _ => batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| self.execute(half, has_checkpoint)),
         }
@@ -320,7 +336,10 @@ impl Target {
             }
             _ if command.is_claim() || !succeeds_with_transaction(request) => {
                 let name = text::line(&request[0]).to_uppercase();
-                self.name_written_keys(*database, request, &format!("may differ: the reply to {name} was lost"))
+                let problem = format!("may differ: the reply to {name} was lost");
+                let Purpose::Key(key) = purpose else { return self.name_written_keys(*database, request, &problem) };
+                self.differences.insert(key);
+                self.report.problem(key_name(*database, key), problem)
             }
             Purpose::Key(_) => Ok(()),
             Purpose::Change => self.name_derived_keys(command),
@@ -330,10 +349,11 @@ impl Target {
     fn check(&mut self, command: &Command, reply: &Value) -> Outcome {
         match error_text(reply) {
             Some(error) if is_fatal(&error) => Err(self.connection.server.refused(&command.request[0], &error)),
+            Some(error) if command.has_expired(&error) => Ok(()),
             Some(error) => self.reject(command, error),
             None if command.is_claim() && *reply == Value::Array(Vec::new()) => {
                 let problem = format!("pending ID {} not copied: its entry is gone", text::line(&command.request[5]));
-                self.report.problem(key_name(command.database, &command.request[1]), problem)
+                self.report.problem(key_name(command.database, command.key()), problem)
             }
             None => {
                 self.libraries += u64::from(matches!(command.purpose, Purpose::Library(_)));
@@ -360,11 +380,13 @@ impl Target {
             Purpose::Library(name) => {
                 self.report.problem(format_args!("library \"{name}\""), format_args!("not copied: {reason}"))
             }
-            // All later changes would reach the wrong databases.
-            Purpose::Change if command.request[0].eq_ignore_ascii_case(b"SWAPDB") => {
-                Err(Failure::new(Code::Refused, format!("SWAPDB not applied: {reason}")))
-            }
-            Purpose::Change => self.skip_change(command.database, &command.request, reason),
+            Purpose::Change => match &*text::line(&command.request[0]).to_uppercase() {
+                // Whole databases would differ.
+                name @ ("SWAPDB" | "FLUSHDB" | "FLUSHALL") => {
+                    Err(Failure::new(Code::Refused, format!("{name} not applied: {reason}")))
+                }
+                _ => self.skip_change(command.database, &command.request, reason),
+            },
         }
     }
 
@@ -392,6 +414,15 @@ impl Target {
         }
         self.differences.insert(key);
         self.report.problem(key_name(database, key), format_args!("not copied: {reason}"))
+    }
+
+    pub(super) fn has_failed(&self, database: u64, key: &Bytes) -> bool {
+        self.failed.contains(&(database, key.clone()))
+    }
+
+    /// Returns the number of keys that have failed.
+    pub(super) fn failures(&self) -> u64 {
+        self.failed.len() as u64
     }
 
     /// Flushes, and deletes whatever has been written of the keys that failed. Returns their number.

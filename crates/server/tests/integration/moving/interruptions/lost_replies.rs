@@ -30,7 +30,7 @@ fn expect_only_marker(port: &mut Port) {
 fn unanswered_batch_is_applied_once_in_both_directions() {
     require!(has_redis());
     let (mut redis, _server) = start_redis();
-    let (mut port, _node) = start_node();
+    let (mut port, _node) = start_node_with(&[]);
     redis.run(&["RPUSH marker a b c"]);
     let library = "#!lua name=lib\nredis.register_function('f', function() return 7 end)";
     redis::cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut redis.connection).unwrap();
@@ -107,7 +107,7 @@ fn lost_reply_does_not_hide_a_rejected_key() {
 fn unanswered_change_is_applied_once_and_no_checkpoint_is_swapped_away() {
     require!(has_redis());
     let (mut source, _server) = start_redis();
-    let (mut port, _node) = start_node();
+    let (mut port, _node) = start_node_with(&[]);
     let proxy = lose_reply(&port.address);
     let (importer, ..) = follow_with(&source.address, &proxy.endpoint(), &[]);
     source.run(&["MULTI", "SET old 1", "FLUSHALL", "RPUSH marker a b c", "SWAPDB 0 1", "EXEC"]);
