@@ -173,7 +173,7 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
         hub,
         scripts,
         show_script_call,
-        topology: None,
+        survey_etcd: Box::new(|| Box::pin(async { Vec::new() })),
     };
     let settings = Settings::new(&Empty, &services.clock, Layout::Versioned);
     let settings = Settings { budget: 5 * cpu::BUDGET, has_events: true, ..settings };

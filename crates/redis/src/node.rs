@@ -20,6 +20,7 @@ use coracle_kv::{
     store::Kv,
 };
 use coracle_listener::{Account, Budget, Slots};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -119,8 +120,9 @@ impl Node {
                 feed.show(database, "lua", request.iter().map(|word| &word[..]));
             }
         });
-        let topology = setup.topology.clone();
-        let services = Arc::new(Services { clock, cursors, hub, scripts, show_script_call, topology });
+        let surveyed = discovery.clone();
+        let survey_etcd = Box::new(move || surveyed.clone().survey_etcd().boxed());
+        let services = Arc::new(Services { clock, cursors, hub, scripts, show_script_call, survey_etcd });
         let procedures = Arc::new(Procedures::new(kv.clone(), services.clone(), setup.topology.clone(), &setup.budget));
         Node::of_port(kv, &setup, setup.kind(), services, procedures, discovery, monitors)
     }

@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_kv::procedure::Margin;
+use futures_util::future::BoxFuture;
 
 pub(crate) use self::{
     args::{Arguments, Unit},
@@ -40,7 +41,6 @@ use crate::{
     cpu,
     cursors::Cursors,
     data::{Clock, Db, Failure},
-    discovery::Topology,
     error::{self, SHOWN_BYTES},
     pubsub::Hub,
     resp::Reply,
@@ -60,11 +60,14 @@ pub(crate) struct Services {
     pub(crate) hub: Arc<Hub>,
     pub(crate) scripts: Scripts,
     pub(crate) show_script_call: ShowCall,
-    pub(crate) topology: Option<Arc<dyn Topology>>,
+    pub(crate) survey_etcd: SurveyEtcd,
 }
 
 /// Shows a request in a database to the node's monitors.
 type ShowCall = Box<dyn Fn(u32, &[Bytes]) + Send + Sync>;
+
+/// Asks each member whether it serves etcd clients. `None` stands for an unknown answer.
+type SurveyEtcd = Box<dyn Fn() -> BoxFuture<'static, Vec<Option<bool>>> + Send + Sync>;
 
 /// Returns the approximate memory that a request needs.
 pub(crate) fn size(request: &[Bytes]) -> usize {

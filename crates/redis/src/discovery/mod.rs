@@ -212,6 +212,11 @@ impl Discovery {
         }
     }
 
+    /// Returns each member's [`serves_etcd`](Member::serves_etcd).
+    pub(crate) async fn survey_etcd(self: Arc<Discovery>) -> Vec<Option<bool>> {
+        self.members().await.into_iter().map(|member| member.serves_etcd).collect()
+    }
+
     /// Returns the members, from a survey that begins after this call. Concurrent calls share one, so that clients
     /// cannot flood the peer connections. Members that do not respond keep their last known address.
     async fn members(&self) -> Vec<Member> {

@@ -90,10 +90,7 @@ fn shared_with(what: &str) -> Reply {
 }
 
 async fn serves_etcd(db: &Level, services: &Services) -> Result<bool> {
-    let answers = match &services.topology {
-        Some(topology) => topology.members().await.into_iter().map(|member| member.serves_etcd).collect(),
-        None => vec![None],
-    };
+    let answers = (services.survey_etcd)().await;
     if answers.contains(&Some(true)) {
         return Ok(true);
     }

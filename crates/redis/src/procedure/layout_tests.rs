@@ -45,7 +45,14 @@ impl Store {
         let show_script_call = Box::new(|_, _: &[Bytes]| {});
         Store {
             db,
-            services: Services { clock, cursors, hub, scripts, show_script_call, topology: None },
+            services: Services {
+                clock,
+                cursors,
+                hub,
+                scripts,
+                show_script_call,
+                survey_etcd: Box::new(|| Box::pin(async { Vec::new() })),
+            },
             has_third_layout,
             has_same_roles: true,
         }

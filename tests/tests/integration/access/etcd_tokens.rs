@@ -41,7 +41,8 @@ fn token_needs_no_key_and_outlives_its_issuer_but_not_its_credential() {
     let token = authenticate(&cluster.nodes[0], "web", &web);
     let mut redis = Redis::connect(&cluster.nodes[0]);
     assert_eq!(redis.ask(&format!("AUTH web {}", web.trim())), "+OK");
-    assert_eq!([redis.ask("DBSIZE"), redis.ask("FLUSHDB")], [":0", "+OK"]);
+    assert_eq!(redis.ask("DBSIZE"), ":0");
+    assert!(redis.ask("FLUSHDB").contains("shared with etcd clients"));
     assert!(accepts(&cluster.nodes[1], &token));
 
     cluster.nodes[0].kill();
