@@ -277,6 +277,11 @@ pub trait StateReader: Send + Sync {
         false
     }
 
+    /// Returns whether the cluster format is below 20, where keyspace events are enabled until they are configured.
+    fn has_default_events(&self) -> bool {
+        false
+    }
+
     /// Returns whether the store keeps history, so that a replaced value counts twice against [`READ_BYTES_MAX`].
     fn has_history(&self) -> bool {
         false

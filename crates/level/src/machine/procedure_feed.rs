@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    ClusterFormat::{V0_1_2, V0_1_3, V0_1_4},
+    ClusterFormat::{V0_1_2, V0_1_3, V0_1_4, V0_2_0},
     LogTime,
 };
 use coracle_storage::{KvStore, ScanRange, StorageError};
@@ -53,6 +53,7 @@ pub struct ProcedureFeed {
     is_v0_1_3: AtomicBool,
     is_v0_1_4: AtomicBool,
     has_history: AtomicBool,
+    has_default_events: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
     totals: Mutex<Totals>,
@@ -124,6 +125,10 @@ impl StateReader for ProcedureFeed {
 
     fn has_edits(&self) -> bool {
         self.is_v0_1_4.load(Ordering::Acquire)
+    }
+
+    fn has_default_events(&self) -> bool {
+        self.has_default_events.load(Ordering::Acquire)
     }
 
     fn has_history(&self) -> bool {
@@ -254,6 +259,7 @@ impl ProcedurePublisher {
             is_v0_1_3: AtomicBool::new(false),
             is_v0_1_4: AtomicBool::new(false),
             has_history: AtomicBool::new(false),
+            has_default_events: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
             totals: Mutex::new(totals),
             notices: OnceLock::new(),
@@ -323,6 +329,7 @@ impl LevelMachine {
         }
         feed.is_v0_1_4.store(self.format >= V0_1_4, Ordering::Release);
         feed.has_history.store(self.past.history.is_enabled(), Ordering::Release);
+        feed.has_default_events.store(self.format < V0_2_0, Ordering::Release);
         feed.is_v0_1_3.store(self.format >= V0_1_3, Ordering::Release);
         feed.is_supported.store(self.format >= V0_1_2, Ordering::Release);
         if feed.epoch().is_none() {

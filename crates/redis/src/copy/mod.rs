@@ -283,8 +283,11 @@ pub fn without_reserved(range: KeyRange) -> Vec<KeyRange> {
 }
 
 /// Returns the ranges that [`without_reserved`] leaves out, in an order that deletes keys before their elements.
-pub fn reserved() -> [KeyRange; 2] {
-    [KeyRange::prefix(SPACES), KeyRange::prefix(RESERVED)]
+/// They omit `notify-keyspace-events`, which is a setting rather than data.
+pub fn reserved() -> [KeyRange; 3] {
+    let KeyRange { from, to } = KeyRange::prefix(RESERVED);
+    let setting = Bound::Excluded(Bytes::from_static(crate::pubsub::SETTING));
+    [KeyRange::prefix(SPACES), KeyRange { from, to: setting.clone() }, KeyRange { from: setting, to }]
 }
 
 #[cfg(test)]

@@ -76,6 +76,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) read_clock: &'a dyn Fn() -> coracle_kv::Result<Option<ClockReading>>,
     /// Returns the number of bytes by which the data may probably still grow.
     pub(crate) room: &'a dyn Fn(Margin) -> u64,
+    /// Returns the reply for a command that would empty database 0, if other APIs depend on its keys.
+    pub(crate) flush_refusal: &'a dyn Fn() -> coracle_kv::Result<Option<Reply>>,
 }
 
 impl<'a> Settings<'a> {
@@ -100,6 +102,7 @@ impl<'a> Settings<'a> {
             may_scan: true,
             read_clock: &|| Ok(None),
             room: &|_| u64::MAX,
+            flush_refusal: &|| Ok(None),
         }
     }
 }

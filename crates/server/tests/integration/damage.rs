@@ -240,11 +240,12 @@ fn salvage_frees_the_elements_of_flushed_collections_and_keeps_all_others() {
     let folder = tempfile::tempdir().unwrap();
     let [data, new, backup] = ["data", "new", "backup"].map(|name| folder.path().join(name).display().to_string());
     let start = |data: &str| {
-        let node = Served::start(&["--storage", &format!("file:{data}"), "--redis", "127.0.0.1:0", "--etcd", "--json"]);
+        let node = Served::start(&["--storage", &format!("file:{data}"), "--redis", "127.0.0.1:0", "--json"]);
         let ready: Json = serde_json::from_str(&node.ready).unwrap();
         (redis::Client::open(format!("redis://{}", ready["redis"].as_str().unwrap())).unwrap(), node)
     };
     let (mut redis, node) = start(&data);
+    node.ok(&["history", "enable"]);
     // The flush hides these values, and reclaims them before it reaches the list.
     for page in 0..30 {
         redis::cmd("SET").arg(page).arg(vec![b'x'; 1_000_000]).exec(&mut redis).unwrap();
