@@ -4,8 +4,8 @@ use alloc::{boxed::Box, vec::Vec};
 use core::fmt;
 
 use crate::{
-    EntryBatches, Index, InstallSnapshot, Membership, Message, NodeId, ProposalId, ReadId, Role, SnapshotMeta, Term,
-    Time, WriteSeq,
+    ClusterId, EntryBatches, Index, InstallSnapshot, Membership, Message, NodeId, ProposalId, ReadId, Role,
+    SnapshotMeta, Term, Time, WriteSeq,
 };
 
 /// An action for the driver to perform. Outputs come in a fixed order: messages that do not depend on a durable write,
@@ -205,6 +205,12 @@ pub enum RejectReason {
     /// The node has [withdrawn](crate::Raft::withdraw) from its cluster. Use another node.
     #[error("this node serves only backups, to protect its data; see its log")]
     Withdrawn,
+    /// The cluster began with one member, and too few of the other nodes that it is configured with have joined. Each
+    /// of them might be accepting writes in a cluster of its own.
+    #[error(
+        "this cluster accepts no writes until a majority of its listed peers are members; add them, or remove the list"
+    )]
+    PeersMissing,
 }
 
 /// Reason why a replica has [withdrawn](crate::Raft::withdraw) from its cluster.
@@ -220,6 +226,21 @@ pub enum Withdrawal {
     /// The store's files were deleted, moved or covered, so its data may exist only as long as this process.
     #[error("the data directory was deleted or moved, or a volume was mounted over it")]
     StorageLost,
+    /// The node bootstrapped a cluster because it had no data, but another cluster has a member at its address.
+    #[error("it bootstrapped a cluster of its own, but its address belongs to a member of cluster {cluster}")]
+    AddressInOtherCluster {
+        /// The cluster whose members connect to this node.
+        cluster: ClusterId,
+    },
+    /// The node is its cluster's only member, and one of its listed peers belongs to another cluster.
+    #[error("it is the only member of its cluster, but a listed peer belongs to cluster {cluster}")]
+    PeerInOtherCluster {
+        /// The peer's cluster.
+        cluster: ClusterId,
+    },
+    /// The node is its cluster's only member, and one of its listed peers runs with a copy of the same data.
+    #[error("it is the only member of its cluster, but a listed peer has a copy of its data directory")]
+    PeerIsCopy,
 }
 
 /// Text of [`RejectReason::NotLeader`].

@@ -38,11 +38,14 @@ impl Envelope {
         (self.message.from, self.message.to)
     }
 
-    /// Returns the hash for comparisons. `is_awaited` returns whether a leader waits for responses to a round.
-    pub(crate) fn form(&self, is_awaited: &impl Fn(NodeId, Term, u64) -> bool) -> u64 {
+    /// Returns the hash for comparisons. `is_awaited` returns whether a leader's reads and its change wait for a round.
+    pub(crate) fn form(&self, is_awaited: &impl Fn(NodeId, Term, u64) -> [bool; 2]) -> u64 {
         match self.round() {
-            Some((leader, term, round)) if is_awaited(leader, term, round) => !self.form,
-            _ => self.form,
+            Some((leader, term, round)) => {
+                let [by_reads, by_change] = is_awaited(leader, term, round);
+                self.form ^ u64::from(by_reads) ^ (u64::from(by_change) << 1)
+            }
+            None => self.form,
         }
     }
 }
@@ -62,7 +65,7 @@ impl Network {
 
     /// Returns a form of the network for comparisons: the messages of each link, in their order.
     /// If the order has no meaning, there is only one of several equal messages, and sorting makes equal sets equal.
-    pub(crate) fn form(&self, is_awaited: &impl Fn(NodeId, Term, u64) -> bool) -> Vec<u64> {
+    pub(crate) fn form(&self, is_awaited: &impl Fn(NodeId, Term, u64) -> [bool; 2]) -> Vec<u64> {
         let mut forms: Vec<_> = self.envelopes.iter().map(|it| (it.link(), it.form(is_awaited))).collect();
         if self.is_ordered {
             forms.sort_by_key(|(link, _)| *link);
@@ -87,7 +90,7 @@ impl Network {
 
     /// Adds a message at the end of its link. If the order has no meaning, it replaces an equal message,
     /// which may have another round number.
-    pub(crate) fn insert(&mut self, message: Arc<Message>, is_awaited: &impl Fn(NodeId, Term, u64) -> bool) {
+    pub(crate) fn insert(&mut self, message: Arc<Message>, is_awaited: &impl Fn(NodeId, Term, u64) -> [bool; 2]) {
         let envelope = Envelope { form: form_of(&message), message };
         if self.is_ordered {
             return self.envelopes.push(envelope);

@@ -154,8 +154,8 @@ impl World {
     }
 }
 
-fn is_awaited(nodes: &[Arc<Node>], leader: NodeId, term: Term, round: u64) -> bool {
-    nodes.iter().any(|node| node.id == leader && node.raft.is_round_awaited(term, round))
+fn is_awaited(nodes: &[Arc<Node>], leader: NodeId, term: Term, round: u64) -> [bool; 2] {
+    nodes.iter().find(|node| node.id == leader).map_or([false; 2], |node| node.raft.awaits_round(term, round))
 }
 
 impl PartialEq for World {

@@ -151,16 +151,19 @@ impl Raft {
         (vote, log.canonical(), role, timers, idle, parts, state, outputs.canonical())
     }
 
-    /// Returns whether this leader has pending reads that need a response to `round` in `term`. Other responses have no
-    /// effect.
-    pub fn is_round_awaited(&self, term: Term, round: u64) -> bool {
+    /// Returns whether this leader's pending reads, and whether its pending change of voters, need a response to
+    /// `round` in `term`. Other responses have no effect.
+    pub fn awaits_round(&self, term: Term, round: u64) -> [bool; 2] {
         match &self.role {
-            RoleState::Leader(leader) => {
-                term == self.term && leader.reads.open_round().is_some_and(|awaited| round >= awaited)
-            }
-            _ => false,
+            RoleState::Leader(leader) if term == self.term => answered_by(leader.awaited_rounds(), round),
+            _ => [false; 2],
         }
     }
+}
+
+/// Returns whether a response to `round` counts for each of the awaited rounds.
+fn answered_by(awaited: [Option<u64>; 2], round: u64) -> [bool; 2] {
+    awaited.map(|awaited| awaited.is_some_and(|awaited| round >= awaited))
 }
 
 impl Outputs {
@@ -216,6 +219,11 @@ impl VoteHold {
 }
 
 impl Leader {
+    /// Returns the rounds that pending reads and a pending change of voters need.
+    fn awaited_rounds(&self) -> [Option<u64>; 2] {
+        [self.reads.open_round(), self.promotion.as_ref().and_then(|promotion| promotion.round)]
+    }
+
     fn canonical(&self, clock: Clock, last_log_request: u64) -> impl Form {
         let Leader {
             peers,
@@ -240,7 +248,7 @@ impl Leader {
         } = self;
         let mut peers: Vec<_> = peers.iter().map(|peer| (peer.id, peer)).collect();
         peers.sort_by_key(|(id, _)| *id);
-        let awaited = reads.open_round();
+        let awaited = self.awaited_rounds();
         let peers: Vec<_> =
             peers.into_iter().map(|(_, peer)| peer.canonical(clock, awaited, last_log_request)).collect();
         let proposals: Vec<_> = proposals.iter().map(ProposalBatch::canonical).collect();
@@ -263,8 +271,8 @@ impl Lease {
 }
 
 impl Peer {
-    /// `awaited` is the round that pending reads need. Responses to other rounds have no effect.
-    fn canonical(&self, clock: Clock, awaited: Option<u64>, last_log_request: u64) -> impl Form + use<> {
+    /// `awaited` has the rounds that the leader needs. Responses to other rounds have no effect.
+    fn canonical(&self, clock: Clock, awaited: [Option<u64>; 2], last_log_request: u64) -> impl Form + use<> {
         let Peer {
             id,
             incarnation,
@@ -297,7 +305,7 @@ impl Peer {
             MemberStatus::Removed { committed_at } => Some(committed_at.map(|at| clock.age(at))),
         };
         let inflight: Vec<_> = inflight.iter().map(|sent| sent.canonical(clock, *checked_at)).collect();
-        let has_echoed = awaited.is_some_and(|round| *echoed_round >= round);
+        let has_echoed = answered_by(awaited, *echoed_round);
         let request = log_request.map(|request| last_log_request - request);
         // The next heartbeat may lower `commit_sent` to the match index.
         let waits_to_read = (read_index > commit_sent.min(match_index)).then_some(*read_index);
@@ -386,7 +394,8 @@ impl ReadRequest {
 
 impl Promotion {
     fn canonical(&self, clock: Clock) -> impl Form {
-        let Promotion { learners, blocked_since } = self;
+        // The peers' forms show who has answered the round.
+        let Promotion { learners, blocked_since, round: _ } = self;
         let learners: Vec<_> = learners.iter().map(|learner| learner.canonical(clock)).collect();
         (learners, blocked_since.map(|since| clock.age(since)))
     }

@@ -203,10 +203,15 @@ impl Raft {
         let membership = membership.with_format(format);
         let first_index = self.log.last_index().next();
         let entry = Entry { kind: EntryKind::Membership, data: membership.encode() };
-        if let RoleState::Leader(leader) = &mut self.role
-            && (membership.is_joint() || !membership.has_pending_change())
-        {
-            leader.promotion = None;
+        if let RoleState::Leader(leader) = &mut self.role {
+            if membership.is_joint() || !membership.has_pending_change() {
+                leader.promotion = None;
+            } else if let Some(promotion) = &mut leader.promotion
+                && membership.pending_nodes() != self.log.membership().1.pending_nodes()
+            {
+                // The round began before this request.
+                promotion.restart_majority_check();
+            }
         }
         if let (RoleState::Leader(leader), Some(id)) = (&mut self.role, proposal) {
             leader.proposals.push_back(ProposalBatch::one(id, first_index, entry.size()));

@@ -16,6 +16,9 @@ pub(super) struct Promotion {
     pub(super) learners: Vec<Learner>,
     /// Time since which all learners have caught up, but the new voters have no majority.
     pub(super) blocked_since: Option<Time>,
+    /// Heartbeat round that began at that time. A recent contact does not show that a voter is still up, but a
+    /// response to this round does.
+    pub(super) round: Option<u64>,
 }
 
 /// Progress of a learner. In each round, it replicates the entries that the log had when the round began.
@@ -46,6 +49,12 @@ pub(super) enum ChangeStep {
 }
 
 impl Promotion {
+    /// Discards the evidence that the new voters have a majority, and the time spent waiting for it.
+    pub(super) fn restart_majority_check(&mut self) {
+        self.blocked_since = None;
+        self.round = None;
+    }
+
     /// Records that a learner has all bytes of a snapshot before `offset`.
     pub(super) fn on_received(&mut self, id: NodeId, offset: u64, now: Time) {
         if let Some(learner) = self.learners.iter_mut().find(|learner| learner.id == id)
@@ -117,10 +126,10 @@ impl Learner {
 
 impl Raft {
     /// Returns the next step of a change. Joint consensus begins when all learners have caught up, and a majority of
-    /// the new voters responds and is up to date. The change is aborted if a learner does not respond, makes no
-    /// progress or needs too many rounds, or if the new voters have no majority for too long.
+    /// the new voters is up to date and has answered a heartbeat round that began after that. The change is aborted if
+    /// a learner does not respond, makes no progress or needs too many rounds, or if the new voters have no majority
+    /// for too long.
     pub(super) fn next_change_step(&mut self, joint: &Membership) -> ChangeStep {
-        let has_majority = self.has_active_majority(joint);
         let now = self.now;
         let last_index = self.log.last_index();
         let config = &self.config;
@@ -142,25 +151,33 @@ impl Raft {
             }
         }
         if promotion.learners.iter().any(|learner| !learner.is_near) {
-            promotion.blocked_since = None;
+            promotion.restart_majority_check();
         }
         if !promotion.learners.iter().all(|learner| learner.is_ready(round_max, now)) {
             return ChangeStep::Wait;
         }
         let blocked_since = *promotion.blocked_since.get_or_insert(now);
-        match now.since(blocked_since) >= config.promotion_timeout {
-            _ if has_majority => ChangeStep::EnterJoint,
-            true => ChangeStep::Abort(CallOff::NoMajority),
-            false => ChangeStep::Wait,
+        let is_overdue = now.since(blocked_since) >= config.promotion_timeout;
+        let round = *promotion.round.get_or_insert(leader.round + 1);
+        if round > leader.round {
+            self.send_round(&[]);
+        }
+        if self.has_active_majority(joint, round) {
+            ChangeStep::EnterJoint
+        } else if is_overdue {
+            ChangeStep::Abort(CallOff::NoMajority)
+        } else {
+            ChangeStep::Wait
         }
     }
 
-    /// Returns whether a majority of the new voters responds and is up to date.
-    fn has_active_majority(&self, joint: &Membership) -> bool {
+    /// Returns whether a majority of the new voters has answered `round`, still responds and is up to date.
+    fn has_active_majority(&self, joint: &Membership, round: u64) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let is_up_to_date = |id| match leader.peer_ref(id) {
             Some(peer) => {
-                let is_active = self.now.since(peer.last_contact) < self.config.election_timeout_min;
+                let is_recent = self.now.since(peer.last_contact) < self.config.election_timeout_min;
+                let is_active = is_recent && peer.echoed_round >= round;
                 is_active && peer.match_index >= leader.commit_at_heartbeat && peer.match_index > Index::ZERO
             }
             None => id == self.config.id,

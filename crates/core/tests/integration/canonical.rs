@@ -125,11 +125,11 @@ fn c25_role_entries_and_timers_change_the_canonical_form() {
 }
 
 #[test]
-fn c25_only_pending_reads_await_a_round() {
+fn c25_pending_reads_await_a_round() {
     let mut raft = settled(1, at(0));
     tick(&mut raft, at(5_000));
     let term = raft.term();
-    assert!(!raft.is_round_awaited(term, 1));
+    assert_eq!(raft.awaits_round(term, 1), [false, false]);
     raft.handle(at(5_000), Input::Read { first: ReadId(1), count: 1, is_lease: false });
     let sent = drain(&mut raft, at(5_000));
     let rounds = |message: &Message| match message.body {
@@ -137,7 +137,7 @@ fn c25_only_pending_reads_await_a_round() {
         _ => None,
     };
     let round = sent.iter().find_map(rounds).unwrap();
-    assert!(raft.is_round_awaited(term, round));
-    assert!(!raft.is_round_awaited(term, round - 1));
-    assert!(!raft.is_round_awaited(term.next(), round));
+    assert_eq!(raft.awaits_round(term, round), [true, false]);
+    assert_eq!(raft.awaits_round(term, round - 1), [false, false]);
+    assert_eq!(raft.awaits_round(term.next(), round), [false, false]);
 }

@@ -83,6 +83,8 @@ scripts! {
     c14_transfer_to_an_unreachable_node_is_aborted,
     c16_a_group_of_one_grows_to_three,
     c16_one_voter_joins_a_group_of_two,
+    c16_removal_just_after_a_crash_keeps_the_quorum,
+    c16_second_request_needs_a_round_of_its_own,
     c16_two_voters_are_replaced_at_once,
     c20_follower_that_lost_acknowledged_entries_stops,
     change_is_aborted_if_its_learner_never_responds,
