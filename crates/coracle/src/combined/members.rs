@@ -92,9 +92,6 @@ impl Node {
     /// [Removes a member](coracle_node::Node::leave) from the cluster, including its [key-value
     /// store](crate::Builder::key_value_store), and waits until it can be stopped.
     ///
-    /// If a majority of the remaining voters is down, the call returns `Ok` although the member is **still needed**.
-    /// [`Node::wait_until_removed`] tells the two cases apart.
-    ///
     /// # Errors
     /// Also returns [`RequestError::Unknown`] if the store has not removed the member after a minute. Keep the member
     /// running, and repeat the call.
@@ -104,8 +101,8 @@ impl Node {
         let had_store = self.has_store().await;
         let is_repeat = !is_listed(self) && self.running_store().is_some_and(|store| is_listed(store));
         let index = if is_repeat { self.raft_status().membership_index } else { self.main().leave(id).await? };
-        let is_stalled = is_listed(self) && self.main().status().role() != Some(NodeRole::Removed);
-        if !is_stalled && (had_store || self.knows_store_at(self.raft_status().membership_index).await) {
+        let has_rejoined = is_listed(self) && self.main().status().role() != Some(NodeRole::Removed);
+        if !has_rejoined && (had_store || self.knows_store_at(self.raft_status().membership_index).await) {
             self.wait_for_store_removal(id, FOLLOW_TIMEOUT).await.ok_or(RequestError::Unknown)?;
         }
         Ok(index)

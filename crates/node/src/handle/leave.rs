@@ -41,13 +41,10 @@ impl Node {
     /// member can be stopped. A leader transfers leadership before it leaves. Works on any member, like
     /// [`Node::change_membership`], and returns the request's log index.
     ///
-    /// If a majority of the remaining voters is down, the removal cannot finish. The call then returns `Ok` after a few
-    /// seconds, while the member is listed as `retiring` and is **still needed**. [`Node::wait_until_removed`] tells
-    /// the two cases apart.
-    ///
     /// # Errors
-    /// See [`Node::change_membership`]. Also returns `Rejected` if the leader aborts the change, and `Unknown` if it is
-    /// still in progress after twice the promotion timeout.
+    /// See [`Node::change_membership`]. Also returns `Rejected` if the leader aborts the change. Returns `Unknown`
+    /// after a few seconds if a majority of the remaining voters is down, or else after twice the promotion timeout.
+    /// The member is then still needed, and [`Node::wait_until_removed`] waits for the outcome.
     pub async fn leave(&self, id: NodeId) -> Result<Index, RequestError> {
         let index = self.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await?;
         let limit = self.shared.options.replica.raft.promotion_timeout.saturating_mul(2);
@@ -57,7 +54,7 @@ impl Node {
                 removed = self.removal_since(id, index) => removed.map(drop),
                 () = self.remaining_voters_are_down() => {
                     tracing::warn!(member = %id, "too few of the remaining voters are up to finish a removal; keep the member running");
-                    Ok(())
+                    Err(RemovalError::TimedOut)
                 }
             }
         };

@@ -1,7 +1,7 @@
 //! Membership calls that are safe to follow.
 
 use coracle::{
-    JoinError, JoinRole, MemoryNetwork, RemovalError,
+    JoinError, JoinRole, MemoryNetwork, RemovalError, RequestError,
     core::{MembershipChange, NodeId, NodeRecord},
 };
 
@@ -44,11 +44,11 @@ async fn c16_wait_until_removed_gives_a_definite_answer() {
     let unasked = leaving.wait_until_removed(leaving.id(), MINUTE).await;
     assert_eq!(unasked, Err(RemovalError::StillMember { reason: None }));
 
-    // The two voters that would remain have no majority.
+    // The two voters that would remain have no majority, although both have only just responded.
     let down = (leader as u64 + 2) % 3 + 1;
     network.isolate(down);
-    tokio::time::sleep(MINUTE).await;
-    nodes[leader].leave(leaving.id()).await.unwrap();
+    assert_eq!(nodes[leader].leave(leaving.id()).await, Err(RequestError::Unknown));
+    nodes[leader].db().put("boat", "dory").await.unwrap();
     let aborted = nodes[leader].wait_until_removed(leaving.id(), 10 * MINUTE).await;
     assert!(matches!(aborted, Err(RemovalError::StillMember { reason: Some(_) })), "{aborted:?}");
 
