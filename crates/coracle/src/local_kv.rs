@@ -320,6 +320,7 @@ impl LocalKv {
             RejectReason::NoQuorum => Error::Unavailable("timed out waiting for a quorum".to_owned()),
             RejectReason::Stopped => Error::Closed,
             RejectReason::ChangeInProgress => Error::Unavailable("a membership change is in progress".to_owned()),
+            RejectReason::PeersMissing => Error::Unavailable(reason.to_string()),
             RejectReason::Withdrawn => {
                 let why = self.node.withdrawal().map(|why| format!("{why}, so ")).unwrap_or_default();
                 Error::Unavailable(format!("{why}{reason}"))

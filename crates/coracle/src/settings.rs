@@ -202,8 +202,11 @@ macro_rules! process_setters {
 /// Defines the setters for a builder with the fields `group: GroupSettings` and `options`.
 macro_rules! group_setters {
     () => {
-        /// Sets the peers to bootstrap a new cluster with. The list may include this node, and applies only while the
-        /// node has no data. By default, the node bootstraps a single-node cluster.
+        /// Sets the peers to bootstrap a new cluster with. The list may include this node. By default, the node
+        /// bootstraps a single-node cluster.
+        ///
+        /// A node with data stays in its cluster. If that has only ever had one member, as after a restore, it rejects
+        /// writes until a majority of these peers, counting this node, are members.
         pub fn peers<A: ToString>(mut self, peers: impl IntoIterator<Item = A>) -> Self {
             self.group.bootstrap = $crate::settings::parse(peers).map($crate::BootstrapMode::Peers);
             self

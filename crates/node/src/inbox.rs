@@ -25,6 +25,8 @@ pub(crate) enum Control {
     CompanionRemoved,
     /// A peer's supported cluster format has changed.
     PeerFormatChanged,
+    /// A cluster that began with one member has learned more about its listed peers, or of another cluster.
+    LoneClusterChanged,
     /// A member has moved.
     PeerMoved,
     /// A peer rejected this node as a copy.

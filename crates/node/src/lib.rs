@@ -82,7 +82,7 @@ mod start;
 mod tests;
 
 pub use bootstrap::invite::{JoinError, PromotionError};
-pub use bootstrap::side_log::{has_tombstone, machine_record, recorded_machine};
+pub use bootstrap::side_log::{has_tombstone, machine_record, record_recovery, recorded_machine};
 pub use cluster::bootstrap_control::BootstrapControl;
 pub use cluster::metadata::MetadataError;
 pub use compat::*;

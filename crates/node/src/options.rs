@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{Config, GroupId, NodeId};
-use coracle_replica::{JoinRole, ReplicaOptions};
+use coracle_replica::{Founder, JoinRole, ReplicaOptions};
 use coracle_storage::MachineKind;
 use coracle_transport::Address;
 use tokio::sync::watch;
@@ -21,8 +21,10 @@ pub(crate) const SIDE_LOGS: u64 = 1 << 63;
 /// Maximum state machine name length, in bytes.
 const MACHINE_NAME_BYTES_MAX: usize = 128;
 
-/// The way a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this,
-/// and logs a warning if it conflicts with the store.
+/// The way a node with an empty store becomes part of a cluster. A node that already belongs to a cluster stays in it.
+///
+/// If that cluster has only ever had one member, as after a restore, it accepts no writes until a majority of the
+/// listed or expected nodes, counting this one, are members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BootstrapMode {
@@ -47,6 +49,12 @@ impl BootstrapMode {
             BootstrapMode::Discover(nodes) => nodes.addresses.borrow().clone(),
             BootstrapMode::Alone | BootstrapMode::Standby => Vec::new(),
         }
+    }
+
+    /// Returns the configured addresses that `own` does not advertise. Discovered ones are only hints.
+    pub(crate) fn listed_besides(&self, own: &Founder) -> Vec<Address> {
+        let (BootstrapMode::Peers(listed) | BootstrapMode::Join(listed)) = self else { return Vec::new() };
+        listed.iter().filter(|address| !own.addresses.contains(&address.to_string())).cloned().collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::AtomicU64};
 
 use coracle_core::{ClusterFormat, ConfigError, GroupId, Index};
-use coracle_replica::{Founder, Replica, Start, recover_node};
+use coracle_replica::{Founder, FoundingRefusal, Replica, Start, recover_node};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
 use parking_lot::Mutex;
@@ -197,6 +197,9 @@ pub(crate) async fn start_group(
 
 fn log_refusal(error: &StartError) {
     match error {
+        StartError::Refused(refusal @ FoundingRefusal::OtherCluster { .. }) => {
+            tracing::error!(%refusal, "cannot start")
+        }
         StartError::Refused(refusal) => tracing::error!(%refusal, "cannot bootstrap a cluster"),
         StartError::NotTakenIn(refusal) => tracing::error!(%refusal, "the cluster rejected this node"),
         _ => {}
@@ -307,6 +310,7 @@ impl Starting {
             && let Some(main) = process.host.hosted(main)
         {
             main.state.companion.get_or_init(|| Arc::downgrade(&state));
+            event_loop.lone = main.state.lone.clone();
             event_loop.main_inbox = Some(main.inbox);
         }
         let status = event_loop.published.subscribe();

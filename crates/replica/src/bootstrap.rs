@@ -131,6 +131,14 @@ pub enum FoundingRefusal {
         /// ID of its cluster.
         cluster: ClusterId,
     },
+    /// The node is the only member of its cluster, and a peer belongs to another one.
+    #[error("peer {address} belongs to another cluster ({cluster}) than the single-node cluster in this node's data")]
+    OtherCluster {
+        /// Address of the peer.
+        address: String,
+        /// ID of its cluster.
+        cluster: ClusterId,
+    },
     /// A peer is configured with a different cluster name.
     #[error("cluster name mismatch: the node at {address} belongs to \"{theirs}\", this node to \"{ours}\"")]
     ClusterName {

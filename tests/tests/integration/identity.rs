@@ -69,6 +69,8 @@ async fn c22_clients_stay_with_their_cluster_when_one_of_its_nodes_bootstraps_an
     cluster.nodes[separate].wait();
     cluster.wipe(separate);
     cluster.nodes[separate].peers.clear();
+    // At its former peer address, it would withdraw.
+    cluster.nodes[separate].peer_port = coracle_tests::ports::free();
     cluster.nodes[separate].start();
     cluster.nodes[separate].expect_ready();
     // In the other cluster, the client's session ID belongs to another client, which has written just as much.

@@ -29,6 +29,7 @@ mod http;
 mod identity;
 mod interruption;
 mod locks;
+mod lone_node;
 mod matrix;
 mod membership;
 mod monitoring;

@@ -155,9 +155,9 @@ const ROWS: [Row; 12] = [
             at(0)
         },
         health: (69, "belong to different clusters"),
-        status: "keep connecting to this node's address",
-        readiness: "ok",
-        dashboard: ("No redundancy", "members of another cluster"),
+        status: "Restart it with its volume mounted",
+        readiness: "its address belongs to a member of cluster",
+        dashboard: ("No leader", "serves only backups"),
     },
 ];
 

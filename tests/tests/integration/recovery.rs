@@ -183,7 +183,7 @@ fn node_with_the_data_of_another_cluster_does_not_join() {
 }
 
 #[test]
-fn only_a_restored_node_refuses_the_peers_of_another_cluster() {
+fn restored_node_refuses_the_peers_of_another_cluster() {
     let (cluster, folder) = (cluster_with_backup(), tempfile::tempdir().unwrap());
     let mut node = Node::new("restored", folder.path());
     let storage = format!("file:{}", text(&node.data));
@@ -191,8 +191,7 @@ fn only_a_restored_node_refuses_the_peers_of_another_cluster() {
     node.extra.extend(["--join".to_owned(), cluster.nodes[0].address()]);
     coracle(node.arguments()).expect(78).stderr_has(&["restore once, then join"]);
 
-    // Version 0.1.1 wrote no marker, and neither does a node that joined and outlived the other members.
-    fs::remove_file(node.data.join("recovered-from")).unwrap();
+    node.extra.clear();
     node.start();
     node.expect_ready();
     assert_eq!(coracle(["get", "key", "--endpoints", &node.endpoint()]).expect(0).stdout, "value");

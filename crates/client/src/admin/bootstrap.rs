@@ -37,6 +37,15 @@ impl Client {
         self.ask_once(bootstrap.leave_out(request)).await.map(drop)
     }
 
+    /// Tells the empty node at `endpoint`, which has no peers, to bootstrap a single-node cluster.
+    ///
+    /// # Errors
+    /// [`ClusterError::Refused`] if the node is not waiting for this. Otherwise as for [`Client::missing_nodes`].
+    pub async fn bootstrap_alone(&self, endpoint: &str) -> Result<(), ClusterError> {
+        let mut bootstrap = self.endpoint(endpoint).map_err(read_error)?.bootstrap();
+        self.ask_once(bootstrap.alone(pb::AloneRequest {})).await.map(drop)
+    }
+
     /// Awaits one node's response, without retrying.
     pub(crate) async fn ask_once<T>(
         &self,

@@ -1,11 +1,10 @@
 //! Restores and reads data directories on a node's behalf. The caller often runs under sudo, while the node runs
 //! unprivileged, so new files are given to the directory's owner.
 
-use std::{fs, io::Read, path::Path};
+use std::io::Read;
 
-use coracle_core::ClusterId;
 use coracle_level::{Revision, machine::BackupSummary};
-use coracle_storage::{StorageError, files};
+use coracle_storage::files;
 
 use super::{
     GROUP, RecoveryError, RestoredGroup, StoppedNode,
@@ -15,9 +14,6 @@ use super::{
     restore::{Accepted, restore_group, with_new_store},
 };
 use crate::{StorageUrl, StoreOptions};
-
-/// Marks a restored or recovered directory. After a recovery, it holds the former cluster's ID.
-const ORIGIN: &str = "recovered-from";
 
 /// Opens a stopped node's data, like [`StoppedNode::open`], and preserves the directory's ownership.
 ///
@@ -52,23 +48,6 @@ pub fn restore_node(
     let restore = || with_new_store(url, &StoreOptions::default(), fill);
     let (StorageUrl::File { path, .. } | StorageUrl::Sled { path }) = url else { return restore() };
     let restored = restore()?;
-    record_origin(path, None)?;
     give_to_owner(path, existing).map_err(files::io("change the owner of", path))?;
     Ok(restored)
-}
-
-/// Returns whether a restore or a recovery created the directory's data.
-pub fn is_restored(directory: &Path) -> bool {
-    directory.join(ORIGIN).exists()
-}
-
-/// Returns whether the directory's data was recovered from a member of `cluster`.
-pub fn is_recovered_from(directory: &Path, cluster: ClusterId) -> bool {
-    fs::read_to_string(directory.join(ORIGIN)).is_ok_and(|text| text.trim_end() == cluster.to_string())
-}
-
-/// Marks a new cluster's directory. `former` is the cluster that a recovery replaced.
-pub(super) fn record_origin(directory: &Path, former: Option<ClusterId>) -> Result<(), StorageError> {
-    let text = former.map(|cluster| format!("{cluster}\n")).unwrap_or_default();
-    files::replace(&directory.join(ORIGIN), text.as_bytes())
 }

@@ -8,7 +8,7 @@
 //! The log keeps all its entries until the last step, so an interrupted recovery can simply run again.
 
 use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
-use coracle_node::{Configuration, machine_record};
+use coracle_node::{Configuration, machine_record, record_recovery};
 use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
 use coracle_typed::{
     internal::{CHECKED_FORMAT, Link},
@@ -120,6 +120,9 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
         ..LogBatch::append(group, vec![membership_entry(index, term, &membership)])
     };
     log.write(&[machine_record(group, owner.clone()), marked])?;
+    if let Some(former) = memberships(&found).next() {
+        record_recovery(&*log, group, former.cluster)?;
+    }
     apply_log(&*log, group, &mut *machine, index)?;
     // This replica is the whole new cluster, so it can confirm its own skips (C20).
     for skipped in link.map(|link| link.status().borrow().unconfirmed.clone()).unwrap_or_default() {

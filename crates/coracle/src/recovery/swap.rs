@@ -15,19 +15,20 @@ use std::{
 
 use coracle_core::ClusterId;
 use coracle_level::{Revision, machine::read_backup};
+use coracle_node::record_recovery;
 use coracle_storage::{
     StorageError,
     files::{self, identity},
 };
 
 use super::{
-    RecoveryError, RestoredCluster, StoppedNode,
-    directory::{open_node, record_origin},
+    GROUP, RecoveryError, RestoredCluster, StoppedNode,
+    directory::open_node,
     owner::give_to_owner,
     rename::{exchange, hold_during_rename, is_mount_point},
     restore::{relocated, restore_at},
 };
-use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix};
+use crate::{StorageUrl, StoreOptions, incomplete_restore::with_suffix, open_store_with};
 
 const NEW: &str = "recovery.new";
 const OLD: &str = "recovery.old";
@@ -80,12 +81,14 @@ impl DirectorySwap {
         let target = if self.is_inside() { &self.new } else { &self.old };
         let former = node.membership().map(|membership| membership.cluster);
         let name = node.identity().cluster_name.clone();
-        let restored =
-            restore_at(&relocated(&url, target), &StoreOptions::default(), &name, &mut node.backup()?, revision)?;
+        let new = relocated(&url, target);
+        let restored = restore_at(&new, &StoreOptions::default(), &name, &mut node.backup()?, revision)?;
+        if let Some(former) = former {
+            record_recovery(&*open_store_with(&new, &StoreOptions::default())?.log(), GROUP, former)?;
+        }
         // The lock is released once the store has completed its writes. Taking it then keeps other processes from
         // starting in between.
         drop(node);
-        record_origin(target, former)?;
         if self.is_inside() {
             self.swap_contents()?;
         } else {

@@ -11,7 +11,7 @@ use std::{
 use coracle::{
     BackupReader, BuildError, Configuration, Groups, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode,
     StorageUrl, StoreOptions, incomplete_restore,
-    internal::{DirectorySwap, is_recovered_from, open_node},
+    internal::{DirectorySwap, open_node},
     level::{
         Condition, Error, KeyRange, Revision, Transaction,
         auth::{UserChange, UserCommand, UserRole},
@@ -200,7 +200,7 @@ async fn swap_resumes_from_the_layouts_that_an_interruption_leaves() {
         let (directory, storage) = (folder.join("node"), url(&folder, "node"));
         let node = start(&network, "/memory/1", storage.clone()).await;
         node.db().put("key", "value").await.unwrap();
-        let (former, former_node) = (node.status().cluster.unwrap(), node.id());
+        let former_node = node.id();
         node.shutdown().await;
         let created = DirectorySwap::new(directory.clone()).run(open_node(&storage).unwrap(), None).unwrap();
         assert!(DirectorySwap::interrupted(&directory).is_none());
@@ -211,7 +211,7 @@ async fn swap_resumes_from_the_layouts_that_an_interruption_leaves() {
         }
         let swap = DirectorySwap::interrupted(&directory).expect("the interruption is detected");
         assert_eq!(swap.resume().unwrap().cluster, created.cluster, "{moves:?}");
-        assert!(DirectorySwap::interrupted(&directory).is_none() && is_recovered_from(&directory, former));
+        assert!(DirectorySwap::interrupted(&directory).is_none());
         let old = open_node(&StorageUrl::of_directory(&swap.old).unwrap()).unwrap();
         assert_eq!(old.identity().node, former_node);
         let node = start(&network, "/memory/2", storage).await;

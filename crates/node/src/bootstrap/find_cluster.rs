@@ -7,7 +7,10 @@ use bytes::Bytes;
 use coracle_core::{ClusterId, Membership};
 use coracle_replica::{JoinRole, Search, SearchStep};
 use coracle_transport::Address;
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use crate::{
     bootstrap::{
@@ -88,6 +91,11 @@ async fn search(
                 ask(&mut questions, state, &process.transport, address, question)
             }
             Some(SearchStep::Found(membership)) => {
+                if membership.nodes.len() == 1 && timeout(PROGRESS_INTERVAL, state.wait_for_consent()).await.is_err() {
+                    // The node's cluster may have become reachable.
+                    state.begin_searching(Search::new(state.own.clone(), 1, membership.cluster, clock.now()));
+                    continue;
+                }
                 let (first, membership) = first_entry(state, membership);
                 return Ok(Found::New(first, membership));
             }

@@ -51,7 +51,12 @@ pub(super) async fn form_cluster(
         }
         match state.poll_founding(now) {
             Step::Ask { address, question } => ask(&mut questions, state, &process.transport, address, question),
-            Step::Found(membership) => return Ok(first_entry(state, membership)),
+            Step::Found(membership) => {
+                if membership.nodes.len() == 1 {
+                    state.wait_for_consent().await;
+                }
+                return Ok(first_entry(state, membership));
+            }
             Step::Copy { first, membership } => {
                 tracing::info!(cluster = %membership.cluster, "a peer bootstrapped the new cluster");
                 return Ok((first, membership));

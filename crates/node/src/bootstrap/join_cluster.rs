@@ -18,7 +18,6 @@ use crate::{
         addresses::dial_order, background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
         shared_state::MembershipState,
     },
-    handle::Node,
     inbox::Control,
     options::{BootstrapMode, GroupOptions},
     process::Process,
@@ -84,52 +83,34 @@ pub(super) async fn check_own_cluster(
     if restored.first_membership().is_none_or(|first| first.node(own.id).is_none()) {
         return Ok(());
     }
-    match other_clusters(own, transport, members, restored.cluster).await[..] {
-        [] => Ok(()),
-        _ => Err(JoinRefusal::OtherCluster { cluster: restored.cluster }),
+    if has_only_other_clusters(own, transport, members, restored.cluster).await {
+        return Err(JoinRefusal::OtherCluster { cluster: restored.cluster });
     }
+    Ok(())
 }
 
-/// Returns the nodes at `addresses` that belong to other clusters, unless one of them belongs to `cluster`.
-async fn other_clusters(
+/// Returns whether some nodes at `addresses` belong to other clusters, and none to `cluster`.
+async fn has_only_other_clusters(
     own: &Founder,
     transport: &Arc<dyn Transport>,
     addresses: &[Address],
     cluster: ClusterId,
-) -> Vec<(Address, ClusterId)> {
+) -> bool {
     let question = question_for(own, &own.record(MemberRole::Voter), own.addresses.clone());
     let others = addresses.iter().filter(|address| !own.addresses.contains(&address.to_string())).cloned();
     let mut questions = ask_all(transport, &question, others);
     let deadline = Instant::now() + START_CHECK_MAX;
-    let mut found = Vec::new();
+    let mut found = false;
     while let Ok(Some(answered)) = timeout_at(deadline, questions.join_next()).await {
-        let Ok((address, Ok(answer))) = answered else { continue };
+        let Ok((_, Ok(answer))) = answered else { continue };
         // The list may name this node by an alias.
         match answer.state.cluster().filter(|_| answer.boot_nonce != own.boot_nonce) {
-            Some(theirs) if theirs == cluster => return Vec::new(),
-            Some(theirs) => found.push((address, theirs)),
+            Some(theirs) if theirs == cluster => return false,
+            Some(_) => found = true,
             None => {}
         }
     }
     found
-}
-
-impl Node {
-    /// Returns the configured peers that belong to other clusters, if this node is the only member of a cluster that it
-    /// did not bootstrap, as after a restore. If two nodes call this concurrently, at least one finds the other.
-    #[doc(hidden)]
-    pub async fn foreign_peers(&self) -> Vec<(Address, ClusterId)> {
-        let shared = &self.shared;
-        let status = self.raft_status();
-        let (BootstrapMode::Peers(peers) | BootstrapMode::Join(peers)) = &shared.options.founding else {
-            return Vec::new();
-        };
-        let is_alone = matches!(&status.membership.nodes[..], [only] if only.id == status.id);
-        if !is_alone || shared.state.bootstrap.knows_first_entry() {
-            return Vec::new();
-        }
-        other_clusters(shared.state.own(), &shared.transport, peers, status.membership.cluster).await
-    }
 }
 
 pub(super) fn request_backoff() -> Backoff {

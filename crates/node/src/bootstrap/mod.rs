@@ -20,12 +20,12 @@
 //!      └─ Discover ─────▶ as Join if a found node has a cluster, otherwise as Peers
 //! ```
 //!
-//! Later starts restore the state from the log (`persist`) and ignore the bootstrap options. A node that bootstrapped
-//! its cluster refuses to start if it is configured to join another. `cluster::bootstrap_state` tracks progress and
-//! answers other nodes in the meantime. On the member side, `invite` implements the operator's calls and the leader's
-//! invitations to unresponsive members, and `join_requests` handles nodes that ask to join. `moved` handles nodes that
-//! come back with their data at new addresses, `readdress` those that keep one of them, and `replace` those that come
-//! back without their data.
+//! Later starts restore the state from the log (`persist`) and bootstrap nothing. A node that bootstrapped its cluster
+//! refuses to start if it is configured to join another, and `rivals` keeps an only member from running beside a
+//! listed peer's cluster. `cluster::bootstrap_state` tracks progress and answers other nodes in the meantime. On the
+//! member side, `invite` implements the operator's calls and the leader's invitations to unresponsive members, and
+//! `join_requests` handles nodes that ask to join. `moved` handles nodes that come back with their data at new
+//! addresses, `readdress` those that keep one of them, and `replace` those that come back without their data.
 
 mod find_cluster;
 mod form_cluster;
@@ -38,6 +38,7 @@ mod reach;
 mod readdress;
 mod reminder;
 pub(crate) mod replace;
+mod rivals;
 pub(crate) mod side_log;
 pub(crate) mod tombstone;
 
@@ -57,6 +58,8 @@ use crate::{
     },
     cluster::{
         background::Background,
+        lone::Origin,
+        own_problems::peers_missing,
         shared_state::{MembershipState, SharedNodeState},
     },
     error::{Configuration, StartError},
@@ -110,7 +113,7 @@ pub(crate) async fn bootstrap(
             return Err(FoundingRefusal::Copied { address, id: own.id }.into());
         }
         if first_entry.is_none() {
-            join_cluster::check_own_cluster(options, own, &process.transport, &restored).await?;
+            check_options(options, state, process, &restored).await?;
             warn_of_ignored_options(options, start, state, &restored);
         }
         state.addresses.history.get_or_init(|| restored.addresses);
@@ -145,6 +148,25 @@ pub(crate) async fn bootstrap(
     }
 }
 
+/// Refuses data that does not belong with the listed peers, and holds writes if that cannot be ruled out.
+async fn check_options(
+    options: &GroupOptions,
+    state: &SharedNodeState,
+    process: &Process,
+    restored: &Restored,
+) -> Result<(), StartError> {
+    let own = state.own();
+    state.lone.restarted(restored.origin, own, &options.founding);
+    let is_lone = restored.origin != Origin::Settled && restored.latest.nodes.len() == 1;
+    let listed = if is_lone { options.founding.listed_besides(own) } else { Vec::new() };
+    let (joinable, unrivalled) = tokio::join!(
+        join_cluster::check_own_cluster(options, own, &process.transport, restored),
+        rivals::check(state, &process.transport, listed, restored.cluster),
+    );
+    joinable?;
+    Ok(unrivalled?)
+}
+
 /// Bootstraps or joins a cluster with an empty store.
 async fn enter(
     options: &GroupOptions,
@@ -155,7 +177,9 @@ async fn enter(
 ) -> Result<(), StartError> {
     let peers: &[Address] = match &options.founding {
         BootstrapMode::Alone => {
-            tracing::info!("no peers configured; bootstrapping a single-node cluster");
+            if !state.bootstrap.needs_consent() {
+                tracing::info!("no peers configured; bootstrapping a single-node cluster");
+            }
             &[]
         }
         BootstrapMode::Peers(peers) => peers,
@@ -168,7 +192,7 @@ async fn enter(
     let forming = form_cluster::form_cluster(&state.bootstrap, process, peers);
     let (first, membership) = match timeout(limit, forming).await {
         Ok(formed) => formed?,
-        Err(_) => return Err(timed_out(limit, &state.bootstrap.with_founding(|founding| founding.missing()))),
+        Err(_) => return Err(timed_out(limit, &state.bootstrap.missing())),
     };
     complete_formation(resources, state, first, &membership).await
 }
@@ -240,9 +264,11 @@ async fn complete_formation(
     let data = first.clone();
     let own = state.own().clone();
     let machine = state.bootstrap.machine.clone();
+    let origin = if membership.nodes.len() == 1 { state.bootstrap.origin_if_alone() } else { Origin::Settled };
     resources
-        .blocking(move |resources| Ok(persist::persist_first_entry(resources, &own, &data, cluster, machine)?))
+        .blocking(move |resources| Ok(persist::persist_first_entry(resources, &own, &data, cluster, machine, origin)?))
         .await?;
+    state.lone.bootstrapped(origin, state.own());
     state.set_peers(records(membership));
     state.bootstrap.complete(cluster, Some(first));
     Ok(())
@@ -333,6 +359,7 @@ fn records(membership: &Membership) -> BTreeMap<NodeId, NodeRecord> {
 fn warn_of_ignored_options(options: &GroupOptions, start: &StartOptions, state: &SharedNodeState, restored: &Restored) {
     let own = state.own();
     match (&options.founding, restored.first_membership()) {
+        _ if state.lone.holds_writes() => tracing::warn!("{}", peers_missing()),
         // The list stays in the configuration for the day on which the data is lost.
         _ if start.replace_wiped => {}
         (BootstrapMode::Peers(peers), Some(first)) => {
@@ -398,6 +425,11 @@ impl Background {
         let mode = &options.founding;
         if matches!(mode, BootstrapMode::Join(_) | BootstrapMode::Discover(_)) && asks_to_join {
             tokio::spawn(self.clone().keep_joining(mode.clone(), options.join_role).in_current_span());
+        }
+        if self.state.lone.holds_writes() {
+            for address in mode.listed_besides(self.state.own()) {
+                tokio::spawn(self.clone().watch_listed_peer(address).in_current_span());
+            }
         }
         tokio::spawn(self.look_after_members(MovedMembers::new(mode.clone())).in_current_span());
     }

@@ -15,7 +15,7 @@ use crate::{
         side_log::{SideLog, read_entry, replacing_batch},
         tombstone::Deletion,
     },
-    cluster::{addresses::AddressHistory, shared_state::MembershipState},
+    cluster::{addresses::AddressHistory, lone::Origin, shared_state::MembershipState},
     error::{Configuration, StartError},
     io::{identity::format_log, resources::Resources},
 };
@@ -32,6 +32,7 @@ pub(super) struct Restored {
     pub(super) contradicted_by: Option<NodeId>,
     pub(super) addresses: AddressHistory,
     pub(super) is_successor: bool,
+    pub(super) origin: Origin,
 }
 
 impl Restored {
@@ -68,9 +69,10 @@ pub(super) fn restore(
         recovered = log.recover(own.group, 0)?;
     }
     let cluster = restore_cluster(resources, own, &recovered)?;
+    let origin = side.origin.unwrap_or_else(|| infer_origin(own.id, &side, &recovered));
     // Record nothing if the owner is unknown: a wrong record would lock out the right state machine.
     let SideLog { first, addresses, .. } =
-        complete_side_log(&*log, own, &recovered, &side, owner.map(|_| machine.clone()))?;
+        complete_side_log(&*log, own, &recovered, &side, owner.map(|_| machine.clone()), origin)?;
     let membership = membership_state(own.id, own.incarnation, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     let contradicted_by = side.contradicted_by(cluster);
@@ -83,12 +85,23 @@ pub(super) fn restore(
         contradicted_by,
         addresses,
         is_successor: side.is_successor,
+        origin,
     }))
+}
+
+/// Returns the origin of data that was restored, or written by a version that did not record it.
+fn infer_origin(own: NodeId, side: &SideLog, recovered: &RecoveredLog) -> Origin {
+    let first = side.first.clone().and_then(|first| Membership::decode(first).ok());
+    let later = recovered.memberships.iter().map(|(_, membership)| membership);
+    let mut memberships = first.iter().chain(&recovered.base.membership).chain(later);
+    let was_alone = memberships.all(|membership| matches!(&membership.nodes[..], [only] if only.id == own));
+    if was_alone && side.has_room_for_origin() { Origin::Requested } else { Origin::Settled }
 }
 
 /// Returns the side log of a node that is new to its cluster.
 fn new_side_log(own: &Founder, machine: MachineId) -> SideLog {
-    SideLog { machine: Some(machine), addresses: AddressHistory::default().with(own), ..SideLog::default() }
+    let addresses = AddressHistory::default().with(own);
+    SideLog { machine: Some(machine), origin: Some(Origin::Settled), addresses, ..SideLog::default() }
 }
 
 /// Persists a new cluster's first entry, overwriting any entry in the side log. A crash between the two log writes can
@@ -99,10 +112,11 @@ pub(super) fn persist_first_entry(
     first: &Bytes,
     cluster: ClusterId,
     machine: MachineId,
+    origin: Origin,
 ) -> Result<(), StorageError> {
     let log = format_log(&resources.store, &resources.identity);
     let group = own.group;
-    let side = SideLog { first: Some(first.clone()), ..new_side_log(own, machine) };
+    let side = SideLog { first: Some(first.clone()), origin: Some(origin), ..new_side_log(own, machine) };
     let entry = Entry { kind: EntryKind::Membership, data: first.clone() };
     log.write(&[side.batch(group), replacing_batch(group, vec![entry])])?;
     persist_cluster(resources, group, cluster)
@@ -167,17 +181,20 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
     Ok(first.cluster)
 }
 
-/// Adds `machine` and the node's addresses to the side log, and the cluster's first entry if the group's log still
-/// holds it.
+/// Adds `machine`, `origin` and the node's addresses to the side log, and the cluster's first entry if the group's log
+/// still holds it.
 fn complete_side_log(
     log: &dyn LogStore,
     own: &Founder,
     recovered: &RecoveredLog,
     stored: &SideLog,
     machine: Option<MachineId>,
+    origin: Origin,
 ) -> Result<SideLog, StorageError> {
     let group = own.group;
-    let mut side = SideLog { first: stored.first.clone(), machine, addresses: stored.addresses.with(own), ..*stored };
+    let origin = stored.has_room_for_origin().then_some(origin);
+    let mut side =
+        SideLog { first: stored.first.clone(), machine, origin, addresses: stored.addresses.with(own), ..*stored };
     if side.first.is_none() && recovered.base.index == Index::ZERO && recovered.last_index > Index::ZERO {
         let first = read_entry(log, group, Index(1))?;
         side.first = first.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data);

@@ -1,6 +1,6 @@
 //! A group's side log, which is never compacted. It holds a copy of the cluster's first entry, the state machine that
-//! owns the data (C28), a leader's contradiction (C36), a deleted replica's tombstone (C32), and the addresses that
-//! the node has been configured with.
+//! owns the data (C28), a leader's contradiction (C36), a deleted replica's tombstone (C32), the cluster's origin
+//! (C2), and the addresses that the node has been configured with.
 //!
 //! Any entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
@@ -10,7 +10,11 @@ use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 use serde::{Deserialize, Serialize};
 
-use crate::{bootstrap::tombstone::Deletion, cluster::addresses::AddressHistory, options::SIDE_LOGS};
+use crate::{
+    bootstrap::tombstone::Deletion,
+    cluster::{addresses::AddressHistory, lone::Origin},
+    options::SIDE_LOGS,
+};
 
 /// Index of the node's addresses, which is beyond the entries that older versions read. Empty no-ops fill any gap.
 const ADDRESSES_INDEX: Index = Index(4);
@@ -62,6 +66,19 @@ pub(crate) fn record(log: &dyn LogStore, group: GroupId, contradiction: Contradi
     log.write(&[SideLog { contradiction: Some(contradiction), ..SideLog::read(log, group)? }.batch(group)])
 }
 
+/// Records that a group's cluster was recovered from the data of a member of `former`. Its node then starts although
+/// other survivors are still running at the addresses of its listed peers.
+///
+/// # Errors
+/// Fails if the log cannot be read or written.
+pub fn record_recovery(log: &dyn LogStore, group: GroupId, former: ClusterId) -> Result<(), StorageError> {
+    record_origin(log, group, Origin::Recovered { former })
+}
+
+pub(crate) fn record_origin(log: &dyn LogStore, group: GroupId, origin: Origin) -> Result<(), StorageError> {
+    log.write(&[SideLog { origin: Some(origin), ..SideLog::read(log, group)? }.batch(group)])
+}
+
 /// Records that a successor has taken its predecessor's place.
 pub(super) fn clear_successor(log: &dyn LogStore, group: GroupId) -> Result<(), StorageError> {
     log.write(&[SideLog { is_successor: false, ..SideLog::read(log, group)? }.batch(group)])
@@ -74,6 +91,9 @@ pub(super) struct SideLog {
     pub(super) machine: Option<MachineId>,
     pub(super) contradiction: Option<Contradiction>,
     pub(super) deletion: Option<Deletion>,
+    /// Takes the place of a contradiction or a tombstone, which only a settled cluster can have. Older versions cannot
+    /// decode it as either, and ignore it.
+    pub(super) origin: Option<Origin>,
     pub(super) addresses: AddressHistory,
     /// Whether the node has yet to take the place of a wiped member. An empty no-op after the addresses marks this.
     pub(super) is_successor: bool,
@@ -90,7 +110,10 @@ impl SideLog {
                 Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),
                 Some(Entry { kind: EntryKind::Noop, data }) => match Deletion::decode(&data) {
                     Ok(deletion) => found.deletion = Some(deletion),
-                    Err(_) => found.contradiction = Contradiction::decode(&data).ok(),
+                    Err(_) => {
+                        found.contradiction = Contradiction::decode(&data).ok();
+                        found.origin = Origin::decode(&data).ok();
+                    }
                 },
                 Some(Entry { data, .. }) => found.machine = MachineId::decode(&data).ok(),
                 None => {}
@@ -109,6 +132,10 @@ impl SideLog {
         self.contradiction.filter(|it| it.cluster == cluster).map(|it| it.leader)
     }
 
+    pub(super) fn has_room_for_origin(&self) -> bool {
+        self.contradiction.is_none() && self.deletion.is_none()
+    }
+
     /// Returns a write that replaces the group's side log.
     pub(super) fn batch(&self, group: GroupId) -> LogBatch {
         // Older versions read three entries, and take the last no-op for the tombstone.
@@ -116,7 +143,8 @@ impl SideLog {
         let first = self.first.clone().filter(|_| has_room).map(|data| Entry { kind: EntryKind::Membership, data });
         let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
         let no_op = |data| Entry { kind: EntryKind::Noop, data };
-        let no_ops = [self.contradiction.map(|it| it.encode()), self.deletion.map(|it| it.encode())];
+        let origin = self.origin.filter(|_| self.has_room_for_origin()).map(|it| it.encode());
+        let no_ops = [origin, self.contradiction.map(|it| it.encode()), self.deletion.map(|it| it.encode())];
         let mut entries: Vec<Entry> = first.into_iter().chain(machine).collect();
         let no_ops = no_ops.into_iter().flatten().map(no_op);
         let has_addresses = self.addresses != AddressHistory::default();
@@ -151,6 +179,25 @@ mod tests {
 
     use super::*;
     use crate::tests::{founder, machine};
+
+    #[test]
+    fn c26_older_versions_ignore_the_origin() {
+        let log = MemoryStore::new().log();
+        let group = GroupId(1);
+        let recovered = Origin::Recovered { former: ClusterId(7) };
+        for origin in [Origin::Settled, Origin::Unasked, Origin::Requested, recovered] {
+            let written = SideLog {
+                first: Some(coracle_core::Membership::of_voters([NodeId(1)]).encode()),
+                machine: Some(machine()),
+                origin: Some(origin),
+                addresses: AddressHistory::default().with(&founder(1, 1)),
+                ..SideLog::default()
+            };
+            log.write(&[written.batch(group)]).unwrap();
+            // A further entry would mark a successor, and this one must be no contradiction or tombstone.
+            assert_eq!(SideLog::read(&*log, group).unwrap(), written);
+        }
+    }
 
     #[test]
     fn c26_addresses_follow_the_three_entries_that_older_versions_read() {

@@ -1,6 +1,9 @@
 //! Operator control over a bootstrap in progress.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{
+    Arc, OnceLock, Weak,
+    atomic::{AtomicBool, Ordering},
+};
 
 use coracle_replica::LeaveOutError;
 use coracle_transport::Address;
@@ -11,9 +14,28 @@ use crate::cluster::shared_state::SharedNodeState;
 ///
 /// It controls the node whose [`StartOptions`](crate::StartOptions) contain it. Clones control the same node.
 #[derive(Clone, Debug, Default)]
-pub struct BootstrapControl(Arc<OnceLock<Weak<SharedNodeState>>>);
+pub struct BootstrapControl(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    node: OnceLock<Weak<SharedNodeState>>,
+    requires_consent: AtomicBool,
+}
 
 impl BootstrapControl {
+    /// Makes an empty node without peers wait for [`bootstrap_alone`](Self::bootstrap_alone), since it may only have
+    /// started without its volume. Call this before the node starts.
+    pub fn require_consent(&self) {
+        self.0.requires_consent.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets a node that [requires consent](Self::require_consent) bootstrap a single-node cluster. Returns `false` if
+    /// the node is not waiting for that, because it has data or peers, or is still starting.
+    #[must_use]
+    pub fn bootstrap_alone(&self) -> bool {
+        self.state().is_some_and(|state| state.bootstrap.give_consent())
+    }
+
     /// Returns the address of each missing peer and why it is missing. With discovery, some entries have a description
     /// instead of an address.
     pub fn missing(&self) -> Vec<(String, String)> {
@@ -48,10 +70,13 @@ impl BootstrapControl {
 
     /// Attaches a node. Does nothing if a node is already attached.
     pub(crate) fn attach(&self, state: &Arc<SharedNodeState>) {
-        let _ = self.0.set(Arc::downgrade(state));
+        if self.0.requires_consent.load(Ordering::Relaxed) {
+            state.bootstrap.require_consent();
+        }
+        let _ = self.0.node.set(Arc::downgrade(state));
     }
 
     fn state(&self) -> Option<Arc<SharedNodeState>> {
-        self.0.get()?.upgrade()
+        self.0.node.get()?.upgrade()
     }
 }

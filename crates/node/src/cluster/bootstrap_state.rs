@@ -13,9 +13,9 @@ use coracle_replica::{
 };
 use coracle_storage::MachineId;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use crate::cluster::{format_support::FormatSupport, known_peers::MembershipHint};
+use crate::cluster::{format_support::FormatSupport, known_peers::MembershipHint, lone::Origin};
 
 pub(crate) struct BootstrapState {
     /// This node's description, as sent to other nodes.
@@ -27,6 +27,19 @@ pub(crate) struct BootstrapState {
     has_cluster: AtomicBool,
     /// Notified when the node accepts an invitation.
     invited: Notify,
+    consent: watch::Sender<Consent>,
+}
+
+/// An operator's consent to a cluster with only this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consent {
+    NotNeeded,
+    Needed,
+    /// The node has found no data and no peers.
+    Awaited,
+    Given,
+    /// The operator has excluded listed peers, which implies consent.
+    PeersLeftOut,
 }
 
 struct State {
@@ -59,7 +72,8 @@ impl BootstrapState {
     ) -> BootstrapState {
         let state = Mutex::new(State { phase: Phase::Storing, cluster, hint: None });
         let has_cluster = AtomicBool::new(cluster.is_some());
-        BootstrapState { own, machine, formats, state, has_cluster, invited: Notify::new() }
+        let consent = watch::Sender::new(Consent::NotNeeded);
+        BootstrapState { own, machine, formats, state, has_cluster, invited: Notify::new(), consent }
     }
 
     /// Returns the cluster ID, once it is persisted.
@@ -71,12 +85,50 @@ impl BootstrapState {
         self.has_cluster.load(Ordering::Acquire)
     }
 
-    pub(crate) fn knows_first_entry(&self) -> bool {
-        matches!(self.state.lock().phase, Phase::Done { first: Some(_) })
-    }
-
     pub(crate) fn is_waiting(&self) -> bool {
         matches!(self.state.lock().phase, Phase::Forming(_) | Phase::Searching(_) | Phase::Joining)
+            || self.awaits_consent()
+    }
+
+    pub(crate) fn require_consent(&self) {
+        self.consent.send_replace(Consent::Needed);
+    }
+
+    pub(crate) fn needs_consent(&self) -> bool {
+        matches!(*self.consent.borrow(), Consent::Needed | Consent::Awaited)
+    }
+
+    fn awaits_consent(&self) -> bool {
+        !self.has_cluster() && *self.consent.borrow() == Consent::Awaited
+    }
+
+    /// Waits until this node may bootstrap a cluster of one.
+    pub(crate) async fn wait_for_consent(&self) {
+        if *self.consent.borrow() == Consent::Needed {
+            self.consent.send_replace(Consent::Awaited);
+            tracing::warn!(
+                "this node has no data and no peers; if its volume is missing, mount it and restart the node. To create a new cluster, run `coracle bootstrap --alone`"
+            );
+        }
+        // The sender belongs to `self`.
+        let _ = self.consent.subscribe().wait_for(|consent| *consent != Consent::Awaited).await;
+    }
+
+    /// Lets a waiting node bootstrap alone. Returns false if it is not waiting for that.
+    pub(crate) fn give_consent(&self) -> bool {
+        if self.awaits_consent() {
+            self.consent.send_replace(Consent::Given);
+        }
+        *self.consent.borrow() == Consent::Given
+    }
+
+    /// Returns the origin of a cluster that this node bootstraps alone.
+    pub(crate) fn origin_if_alone(&self) -> Origin {
+        match *self.consent.borrow() {
+            Consent::Given => Origin::Requested,
+            Consent::PeersLeftOut => Origin::Settled,
+            _ => Origin::Unasked,
+        }
     }
 
     /// Returns this node's member record.
@@ -105,7 +157,11 @@ impl BootstrapState {
     /// Stops waiting for absent nodes, at an operator's request.
     pub(crate) fn leave_out(&self, absent: &[String]) -> Result<(), LeaveOutError> {
         match &mut self.state.lock().phase {
-            Phase::Forming(founding) => founding.leave_out(absent),
+            Phase::Forming(founding) => {
+                founding.leave_out(absent)?;
+                self.consent.send_replace(Consent::PeersLeftOut);
+                Ok(())
+            }
             Phase::Searching(search) => search.leave_out(absent),
             _ => Err(LeaveOutError::NotWaiting),
         }

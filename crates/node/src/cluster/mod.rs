@@ -9,6 +9,7 @@ pub(crate) mod disk_watch;
 pub(crate) mod file_watch;
 pub(crate) mod format_support;
 pub(crate) mod known_peers;
+pub(crate) mod lone;
 pub(crate) mod member_report;
 pub(crate) mod member_requests;
 pub(crate) mod metadata;

@@ -5,7 +5,11 @@ use std::time::Duration;
 use coracle_core::{ClusterId, Status, Withdrawal};
 
 use crate::{
-    cluster::shared_state::{MembershipState, SharedNodeState},
+    cluster::{
+        lone::Origin,
+        shared_state::{MembershipState, SharedNodeState},
+    },
+    internal::probes,
     observe::{
         diagnosis::{Problem, ProblemKind, Severity},
         symptoms::{EVIDENCE_AGE_MAX, Streak},
@@ -101,11 +105,18 @@ impl SharedNodeState {
         });
         let stalled = symptoms.stalled_at.filter(|at| at.elapsed() < REPORTED_FOR).map(|_| replication_stalled());
         let calling = symptoms.other_cluster.filter(|(_, streak)| streak.has_lasted(CALLING_MIN));
-        [slow_disk, writes, stalled, calling.map(|(theirs, _)| other_cluster(theirs))].into_iter().flatten().collect()
+        let calling = calling.map(|(theirs, _)| other_cluster(theirs));
+        let waiting = (self.lone.holds_writes() && self.withdrawal.get().is_none()).then(peers_missing);
+        [slow_disk, writes, stalled, calling, waiting].into_iter().flatten().collect()
     }
 
-    /// Records a handshake from another cluster. Anyone can send one, so it only ever causes a warning.
+    /// Records a handshake from another cluster. Anyone can send one, so it only causes a warning, unless this node
+    /// may have bootstrapped in place of a member that has lost its data (C36).
     pub(crate) fn note_other_cluster(&self, theirs: ClusterId) {
+        if self.lone.origin() == Origin::Unasked && self.is_lone() && !probes::WIPED_NODE_KEEPS_SERVING.is_on() {
+            self.lone.rival.get_or_init(|| Withdrawal::AddressInOtherCluster { cluster: theirs });
+            return;
+        }
         let mut symptoms = self.symptoms.lock();
         let earlier = symptoms.other_cluster.map(|(_, streak)| streak);
         let streak = Streak::extend(earlier);
@@ -130,6 +141,12 @@ pub(crate) fn withdrawn(reason: Withdrawal) -> Problem {
         Withdrawal::StorageLost => {
             "Its data will be gone once it stops, unless the directory is moved back or uncovered, so back it up first"
         }
+        Withdrawal::AddressInOtherCluster { .. } => {
+            "Restart it with its volume mounted, or as a new member with empty storage and `--join`. If it has accepted writes, back them up first"
+        }
+        Withdrawal::PeerInOtherCluster { .. } | Withdrawal::PeerIsCopy => {
+            "Keep the data of one node and restart it, after you have stopped the others. Then start those with empty storage and `--join`. If they have different data, back it up first"
+        }
         _ => "It may have writes that the others lack, so back up both sides before you replace it",
     };
     let step = format!(
@@ -142,6 +159,13 @@ pub(crate) fn replication_stalled() -> Problem {
     let cause = "this node gave up leadership: its heartbeats reached the followers, but its entries did not";
     let step = "Check that its network carries packets of full size (MTU), for example with `ping -M do -s 1472`.";
     Problem::warning(ProblemKind::ReplicationStalled, cause, step)
+}
+
+pub(crate) fn peers_missing() -> Problem {
+    let cause =
+        "this node accepts no writes: its cluster began with one member, and most of its listed peers have not joined";
+    let step = "Start them with empty storage and `--join`. To run this node alone, restart it without `--peers`, `--join` or `--bootstrap-expect`.";
+    Problem::warning(ProblemKind::PeersMissing, cause, step)
 }
 
 fn other_cluster(theirs: ClusterId) -> Problem {

@@ -18,6 +18,7 @@ use crate::{
         applied::MemberQuestion,
         bootstrap_state::BootstrapState,
         format_support::FormatSupport,
+        lone::{LoneCluster, Origin},
         member_requests::MemberRequests,
         metadata::OwnMetadata,
         moves::{Announced, Moves, texts},
@@ -41,6 +42,8 @@ pub(crate) struct SharedNodeState {
     pub(crate) addresses: AddressUpdates,
     pub(crate) bootstrap: BootstrapState,
     pub(crate) connections: Connections,
+    /// The event loop of the group's companion obeys this too.
+    pub(crate) lone: Arc<LoneCluster>,
     pub(crate) observers: Arc<ObserverList>,
     pub(crate) member_requests: MemberRequests,
     pub(crate) message_totals: MessageTotals,
@@ -142,6 +145,7 @@ impl SharedNodeState {
             addresses: AddressUpdates::default(),
             bootstrap: BootstrapState::new(own, machine, cluster, formats),
             connections: Connections::default(),
+            lone: Arc::default(),
             observers,
             member_requests: MemberRequests::default(),
             message_totals: MessageTotals::default(),
@@ -408,6 +412,11 @@ impl SharedNodeState {
     pub(crate) fn peer_ids(&self) -> Vec<NodeId> {
         let state = self.state.lock();
         state.peers.iter().flat_map(BTreeMap::keys).copied().filter(|id| *id != self.own().id).collect()
+    }
+
+    /// Returns whether this node is the only member of a cluster that is not settled.
+    pub(crate) fn is_lone(&self) -> bool {
+        self.lone.origin() != Origin::Settled && self.peer_ids().is_empty()
     }
 
     pub(crate) fn hello(&self) -> GroupHello {

@@ -342,10 +342,15 @@ impl Host for GroupHost {
     }
 
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        match self.process_group(theirs.group) {
-            Some(neighbors) => neighbors.admit(theirs),
-            None => self.hosted(theirs.group).ok_or(Refusal::NoGroup)?.state.admit(theirs),
+        if let Some(neighbors) = self.process_group(theirs.group) {
+            return neighbors.admit(theirs);
         }
+        let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
+        hosted.state.admit(theirs).inspect_err(|_| {
+            if hosted.state.lone.rival.get().is_some() && hosted.state.withdrawal.get().is_none() {
+                hosted.inbox.push_control(Control::LoneClusterChanged);
+            }
+        })
     }
 
     fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {

@@ -23,4 +23,6 @@ coracle_storage::internal::simulator::declare_probes! {
 
     /// A new leader starts its task before it has applied the earlier entries.
     LEADER_TASK_STARTS_EARLY: Bug;
+    /// A node that has bootstrapped unasked keeps serving, although another cluster connects to its address.
+    WIPED_NODE_KEEPS_SERVING: Bug;
 }

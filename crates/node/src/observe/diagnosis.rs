@@ -129,6 +129,8 @@ pub enum ProblemKind {
     ReadsFailing,
     /// The node cannot authenticate clients yet. Only servers report this.
     UsersUnknown,
+    /// The cluster began with one member, and serves only reads until a majority of its listed peers are members.
+    PeersMissing,
     /// No write through this node has succeeded for a while, although some were waiting. The warning stays for 30 s.
     WritesFailing,
     /// The node is repairing corrupt log entries.
@@ -186,6 +188,7 @@ impl ProblemKind {
             ProblemKind::WritesFailing => "writes-failing",
             ProblemKind::LogDamaged => "log-damaged",
             ProblemKind::Diverged => "diverged",
+            ProblemKind::PeersMissing => "peers-missing",
             ProblemKind::OtherCluster => "other-cluster",
             ProblemKind::ReplicationStalled => "replication-stalled",
             ProblemKind::MemberUnreachable => "member-unreachable",

@@ -6576,6 +6576,10 @@ pub struct LeaveOutRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveOutResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AloneRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AloneResponse {}
 /// Generated client implementations.
 pub mod bootstrap_client {
     #![allow(
@@ -6723,6 +6727,30 @@ pub mod bootstrap_client {
                 .insert(GrpcMethod::new("coracle.v1.Bootstrap", "LeaveOut"));
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Tells an empty node without peers to bootstrap a single-node cluster, which it does not do on its own at a
+        /// non-loopback address.
+        /// Fails with `CLUSTER_REFUSED` if the node is not waiting for this.
+        pub async fn alone(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AloneRequest>,
+        ) -> std::result::Result<tonic::Response<super::AloneResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::Encoded;
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Bootstrap/Alone",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Bootstrap", "Alone"));
+            crate::unary::call(&mut self.inner, req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -6754,6 +6782,13 @@ pub mod bootstrap_server {
             tonic::Response<super::LeaveOutResponse>,
             tonic::Status,
         >;
+        /// Tells an empty node without peers to bootstrap a single-node cluster, which it does not do on its own at a
+        /// non-loopback address.
+        /// Fails with `CLUSTER_REFUSED` if the node is not waiting for this.
+        async fn alone(
+            &self,
+            request: tonic::Request<super::AloneRequest>,
+        ) -> std::result::Result<tonic::Response<super::AloneResponse>, tonic::Status>;
     }
     /// Lists the nodes that a bootstrap is waiting for, and lets it proceed without them.
     ///
@@ -6907,6 +6942,49 @@ pub mod bootstrap_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LeaveOutSvc(inner);
+                        let codec = crate::unary::Encoded;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.Bootstrap/Alone" => {
+                    #[allow(non_camel_case_types)]
+                    struct AloneSvc<T: Bootstrap>(pub Arc<T>);
+                    impl<T: Bootstrap> tonic::server::UnaryService<super::AloneRequest>
+                    for AloneSvc<T> {
+                        type Response = super::AloneResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AloneRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Bootstrap>::alone(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AloneSvc(inner);
                         let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -26,6 +26,8 @@ pub(super) struct Proposals {
     committed: VecDeque<(Index, Origin)>,
     /// Latest end of the delay that the driver has requested.
     pub(super) delayed_until: Option<Time>,
+    /// Whether the driver has asked to reject all commands.
+    are_peers_missing: bool,
 }
 
 /// Client command that is not proposed or forwarded yet.
@@ -70,6 +72,7 @@ impl Default for Proposals {
             proposed: NumberedQueue::new(1),
             committed: VecDeque::new(),
             delayed_until: None,
+            are_peers_missing: false,
         }
     }
 }
@@ -89,7 +92,15 @@ impl Proposals {
 }
 
 impl Replica {
+    /// Starts or stops rejecting commands with [`RejectReason::PeersMissing`]. Reads and membership changes continue.
+    pub fn set_peers_missing(&mut self, are_missing: bool) {
+        self.proposals.are_peers_missing = are_missing;
+    }
+
     pub(super) fn on_propose(&mut self, request: RequestId, command: Bytes) {
+        if self.proposals.are_peers_missing && !self.requests.is_live(request) {
+            return self.reject(request, RejectReason::PeersMissing);
+        }
         let max = self.options.command_bytes_max;
         let got = command.len();
         if got > max && !self.requests.is_live(request) {
@@ -120,7 +131,7 @@ impl Replica {
                 // The peer has a higher limit if a command exceeds this one. `Busy` means that the command was not
                 // appended.
                 let fits = command.len() <= self.options.command_bytes_max;
-                if fits && self.requests.admit_forwarded(command.len()).is_ok() {
+                if fits && !self.proposals.are_peers_missing && self.requests.admit_forwarded(command.len()).is_ok() {
                     self.proposals.forwarded.push_back((forwarded, command));
                 } else {
                     self.forward_responses.push(forwarded, Forwarded::Busy);

@@ -3,8 +3,7 @@
 use std::net::SocketAddr;
 
 use coracle::{
-    Node, StorageUrl,
-    internal::{is_recovered_from, is_restored},
+    StorageUrl,
     transport::{Address, Route},
 };
 
@@ -69,23 +68,6 @@ fn storage(args: &ServeArgs) -> Outcome {
     let failure = Failure::new(Code::Configuration, text);
     let text = "Use rediss://, or pass --insecure if you trust the network:";
     Err(failure.steps(text, [next_steps::with_switch(args, "insecure")]))
-}
-
-/// Shuts a restored node down if its peers belong to another cluster, because clients would write to both.
-pub(super) async fn restored_once(args: &ServeArgs, node: &Node) -> Outcome {
-    // A shrunken cluster's last member looks like a restored node, and its peers' addresses may be reused.
-    if args.directory().is_some_and(|directory| !is_restored(directory)) {
-        return Ok(());
-    }
-    // `coracle recover` has checked that the old cluster's survivors have no quorum.
-    let is_survivor = |cluster| args.directory().is_some_and(|directory| is_recovered_from(directory, cluster));
-    let foreign = node.foreign_peers().await.into_iter().find(|(_, cluster)| !is_survivor(*cluster));
-    let Some((peer, cluster)) = foreign else { return Ok(()) };
-    node.shutdown().await;
-    let message =
-        format!("peer {peer} belongs to another cluster ({cluster}) than the single-node cluster in {}", args.place());
-    let (text, commands) = next_steps::after_second_restore(args, &peer.to_string());
-    Err(Failure::new(Code::Configuration, message).steps(&text, commands))
 }
 
 /// Returns the peer listen addresses. They use TLS and gRPC if the node's addresses do.

@@ -84,9 +84,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
             return Ok(());
         }
     };
-    check::restored_once(&args, &node).await?;
     let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
-    warn_of_peers(&args, &node);
     // A parent process that waits for the ready line can then read the startup log.
     stderr::flush();
     report_ready(cluster, &node, api, &server)?;
@@ -267,6 +265,9 @@ async fn start(
     } else if let Some(discovery) = discovery {
         builder = builder.discover(discovery.addresses(), args.bootstrap_expect.map_or(0, usize::from));
     }
+    if has_network_address(args) {
+        control.require_consent();
+    }
     let building = async { builder.build().await.map_err(|error| failure::from_start_error(error, args)) };
     tokio::pin!(building);
     tokio::select! {
@@ -274,6 +275,12 @@ async fn start(
         () = mistyped::warn(args, control) => {}
     }
     building.await
+}
+
+/// Returns whether other machines may know this node. Without data, it may then have lost its volume, whereas a node on
+/// loopback is usually a trial.
+fn has_network_address(args: &ServeArgs) -> bool {
+    args.addresses.iter().any(|address| !address.is_loopback())
 }
 
 /// Returns the address at which clients reach this node. A node that listens on all interfaces uses the host from its
@@ -298,7 +305,14 @@ fn client_address(args: &ServeArgs, api: SocketAddr) -> String {
 
 /// Returns what clients are told until the node has joined a cluster.
 fn not_ready_reason(args: &ServeArgs) -> &'static str {
-    if args.replace_wiped {
+    let is_alone = if args.discover {
+        args.bootstrap_expect.is_some_and(|nodes| usize::from(nodes) == 1)
+    } else {
+        args.join.is_empty() && !args.standby && args.peers.iter().all(|peer| args.addresses.contains(peer))
+    };
+    if is_alone && has_network_address(args) {
+        "this node is starting; if it has no data, mount its volume, or create a cluster with `coracle bootstrap --alone`"
+    } else if args.replace_wiped {
         "this node is bootstrapping, or is waiting to replace the member at its address; its log says what it waits for"
     } else if !args.peers.is_empty() {
         "this node is bootstrapping, and is waiting for all --peers to respond; `coracle bootstrap` lists the missing ones"
@@ -348,27 +362,6 @@ fn warn_of_durability(args: &ServeArgs, status: &NodeStatus) {
             _ => "acknowledged writes survive a process crash, but can be lost if the machine crashes",
         };
         tracing::warn!(storage = status.engine, %durability, "{warning}");
-    }
-}
-
-/// Warns that --peers or --join has no effect on a node that has already bootstrapped a cluster of its own, for example
-/// in an experiment.
-fn warn_of_peers(args: &ServeArgs, node: &Node) {
-    if !matches!(&node.status().members[..], [member] if member.is_self) {
-        return;
-    }
-    let place = args.place();
-    let own = node.addresses();
-    if args.peers.iter().any(|peer| !own.contains(peer)) {
-        let address = own.first().map(ToString::to_string).unwrap_or_default();
-        tracing::warn!(
-            "--peers is ignored: {place} already contains a single-node cluster. To bootstrap a new cluster with these peers, start this node with another --storage. To add the peers to the existing cluster, start them with --join {address}"
-        );
-    }
-    if !args.join.is_empty() {
-        tracing::warn!(
-            "--join is ignored: {place} already contains a single-node cluster. To join another cluster, start this node with another --storage"
-        );
     }
 }
 

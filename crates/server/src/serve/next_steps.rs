@@ -195,9 +195,9 @@ pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
     (text, commands)
 }
 
-/// Returns the next steps for a restored node whose `peer` belongs to another cluster.
-pub(super) fn after_second_restore(args: &ServeArgs, peer: &str) -> Steps {
-    let text = "Each restore creates a separate cluster, so restore once, then join the other nodes with empty storage. \
+/// Returns the next steps for a cluster's only member whose `peer` belongs to another cluster.
+fn separate_clusters(args: &ServeArgs, peer: &str) -> Steps {
+    let text = "Clusters never merge. Each restore creates a separate one, so restore once, then join the other nodes with empty storage. \
                 To keep this node's data, stop its peers and start it again. To join the peer's cluster instead:";
     let set_aside = args.directory().map(|directory| rename(&absolute(directory), ".restored"));
     (text.to_owned(), set_aside.into_iter().chain([args.written.command(&WAYS, &["--join", peer])]).collect())
@@ -290,6 +290,7 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
             ),
             vec![args.written.command(&WAYS, &["--join", address])],
         ),
+        FoundingRefusal::OtherCluster { address, .. } => separate_clusters(args, address),
         FoundingRefusal::Wiped { member } => wiped(args, *member),
         FoundingRefusal::ClusterName { theirs, .. } => cluster_name(args, theirs),
         FoundingRefusal::ListsDisagree { theirs, .. } => (

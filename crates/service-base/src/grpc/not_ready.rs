@@ -110,4 +110,12 @@ impl Bootstrap for BootstrapService {
         self.0.leave_out(&[address]).map_err(refused)?;
         Ok(Response::new(pb::LeaveOutResponse {}))
     }
+
+    async fn alone(&self, _: Request<pb::AloneRequest>) -> Result<Response<pb::AloneResponse>, Status> {
+        if !self.0.bootstrap_alone() {
+            let reason = "this node is not waiting to bootstrap alone: it has peers or data, or is still starting";
+            return Err(Refusal::new(RefusalKind::Refused, reason.to_owned()).to_status());
+        }
+        Ok(Response::new(pb::AloneResponse {}))
+    }
 }

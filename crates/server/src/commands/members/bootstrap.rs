@@ -1,4 +1,5 @@
-//! `coracle bootstrap`: shows which nodes a new cluster is waiting for, and continues without absent nodes.
+//! `coracle bootstrap`: shows which nodes a new cluster is waiting for, continues without absent nodes, or
+//! creates a single-node cluster.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use coracle::{
     transport::Address,
 };
 use serde_json::{Value as Json, json};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::common::{
     connect::{self, ClusterArgs},
@@ -19,6 +20,7 @@ use crate::common::{
 const BOOTSTRAP_HELP: &str = "\
 A new cluster forms only after every node in --peers has responded. Without options, this command lists the missing nodes.
 With --without, the remaining nodes bootstrap without the given ones. List the client addresses of all remaining nodes in --endpoints.
+An empty node that has a non-loopback address and no peers waits for --alone, because it may only have started without its volume.
 
 Warning: a missing node may already hold the cluster's data. If another node has lost its copy, nothing would detect that, and a second cluster would start without the data.
 Use --without only for nodes that never belonged to the cluster, or if you accept that loss. If you can, start the missing node instead.
@@ -27,6 +29,7 @@ With `coracle serve --discover --bootstrap-expect N`, another node must take the
 
 Examples:
   coracle bootstrap
+  coracle bootstrap --alone
   coracle bootstrap --without /ip4/10.0.0.3/tcp/9490 --endpoints 10.0.0.1:9590,10.0.0.2:9590";
 
 #[derive(Debug, Args)]
@@ -35,6 +38,9 @@ pub(crate) struct BootstrapArgs {
     /// Bootstrap without these nodes, given by their addresses in --peers
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address)]
     pub(crate) without: Vec<Address>,
+    /// Create a single-node cluster on an empty node that has no peers
+    #[arg(long, conflicts_with = "without")]
+    pub(crate) alone: bool,
 }
 
 /// Status polling interval.
@@ -54,11 +60,15 @@ struct Waiting {
 
 pub(crate) async fn bootstrap(cluster: &ClusterArgs, args: BootstrapArgs) -> Outcome {
     let client = connect::client(cluster)?;
-    let waiting = find_waiting(&client).await?;
+    if args.alone {
+        return bootstrap_alone(cluster, &client).await;
+    }
+    let mut waiting = find_waiting(&client).await?;
+    waiting.retain(|node| !node.missing.is_empty());
     if waiting.is_empty() {
         let endpoints = cluster.endpoints.join(", ");
         return Err(Failure::new(Code::NotFound, format!("no node at {endpoints} is waiting for its --peers"))
-            .hint("Check the nodes with `coracle status`, and their client addresses in --endpoints."));
+            .hint("Check the nodes with `coracle status`, and their client addresses in --endpoints. A node without peers needs `coracle bootstrap --alone`."));
     }
     if args.without.is_empty() {
         return out::result(cluster, as_json(&waiting), format_args!("{}\n{RISK}", describe(&waiting)));
@@ -76,7 +86,41 @@ pub(crate) async fn bootstrap(cluster: &ClusterArgs, args: BootstrapArgs) -> Out
     }
 }
 
-/// Returns the nodes that are waiting for others. Fails if a node already belongs to a cluster, because bootstrapping
+/// Tells the one waiting node to bootstrap. Retries until the timeout, so that the command can follow the node's start.
+async fn bootstrap_alone(cluster: &ClusterArgs, client: &Client) -> Outcome {
+    let started = Instant::now();
+    let waiting = loop {
+        let waiting = find_waiting(client).await?;
+        let failure = match &waiting[..] {
+            [] => {
+                Failure::new(Code::Unavailable, format!("no empty node responds at {}", cluster.endpoints.join(", ")))
+                    .hint("Check the node with `coracle status`, and its client address in --endpoints.")
+            }
+            [node] => match client.bootstrap_alone(&node.endpoint).await {
+                Ok(()) => break waiting,
+                Err(error) => error.into(),
+            },
+            _ => {
+                return Err(Failure::new(
+                    Code::Refused,
+                    "several nodes are waiting, and each would get its own cluster",
+                )
+                .hint("Pass only one in --endpoints, and start the others with --join."));
+            }
+        };
+        if started.elapsed() >= cluster.timeout() {
+            return Err(failure);
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    match timeout(cluster.timeout(), wait_for_cluster(client, &waiting)).await {
+        Ok(()) => out::result(cluster, json!({ "alone": true }), format_args!("bootstrapped a single-node cluster")),
+        Err(_) => Err(Failure::new(Code::Unavailable, "the node has accepted the request, but has no cluster yet")
+            .hint("Check its log, and `coracle status`.")),
+    }
+}
+
+/// Returns the nodes that have no cluster yet. Fails if a node already belongs to a cluster, because bootstrapping
 /// would create a second cluster.
 async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
     let mut waiting = Vec::new();
@@ -92,7 +136,6 @@ async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
             waiting.push(Waiting { endpoint, missing });
         }
     }
-    waiting.retain(|node| !node.missing.is_empty());
     Ok(waiting)
 }
 

@@ -1,0 +1,121 @@
+//! Keeps a cluster that began with one member from serving beside the cluster that its node was meant for (C2, C36).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use coracle_core::{ClusterId, Index, NodeId, Status, Withdrawal};
+use coracle_replica::{Founder, Wire};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::options::BootstrapMode;
+
+/// The way a node's cluster came to exist, as far as that still matters. The side log stores it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// The cluster has had several members, or an operator has excluded the node's peers.
+    Settled,
+    /// The node bootstrapped alone because it had no data, which may only have been lost.
+    Unasked,
+    /// The node is alone after an operator's request or a restore, or an older version has left no record.
+    Requested,
+    /// The node is alone after a recovery. Survivors of the former cluster may still be running.
+    Recovered { former: ClusterId },
+}
+
+impl Wire for Origin {}
+
+/// The guards of a cluster that is not [settled](Origin::Settled).
+#[derive(Default)]
+pub(crate) struct LoneCluster {
+    /// `None` once the cluster is settled.
+    unsettled: Mutex<Option<Unsettled>>,
+    /// Whether commands are rejected. The event loop reads this in every turn.
+    holds_writes: AtomicBool,
+    /// The reason to withdraw, once another cluster has turned up.
+    pub(crate) rival: OnceLock<Withdrawal>,
+}
+
+struct Unsettled {
+    origin: Origin,
+    own: NodeId,
+    /// The listed addresses that this node does not advertise, each with the node that last answered there.
+    listed: BTreeMap<String, Option<NodeId>>,
+    /// The number of nodes that discovery expects.
+    discovered: usize,
+}
+
+impl LoneCluster {
+    /// Starts guarding a cluster that this node has just bootstrapped, for which it has consulted its list.
+    pub(crate) fn bootstrapped(&self, origin: Origin, own: &Founder) {
+        self.restarted(origin, own, &BootstrapMode::Alone);
+    }
+
+    /// Starts guarding a cluster that was found in the store.
+    pub(crate) fn restarted(&self, origin: Origin, own: &Founder, mode: &BootstrapMode) {
+        if origin == Origin::Settled {
+            return;
+        }
+        let listed = mode.listed_besides(own).iter().map(|address| (address.to_string(), None)).collect();
+        let discovered = if let BootstrapMode::Discover(nodes) = mode { nodes.founders } else { 0 };
+        let unsettled = Unsettled { origin, own: own.id, listed, discovered };
+        self.holds_writes.store(!unsettled.listed.is_empty() || discovered > 1, Ordering::Relaxed);
+        *self.unsettled.lock() = Some(unsettled);
+    }
+
+    pub(crate) fn holds_writes(&self) -> bool {
+        self.holds_writes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        self.unsettled.lock().as_ref().map_or(Origin::Settled, |it| it.origin)
+    }
+
+    /// Records which node has answered at a listed address. The list may name a node by an alias.
+    pub(crate) fn identify(&self, address: &str, node: NodeId) {
+        if let Some(known) = self.unsettled.lock().as_mut().and_then(|it| it.listed.get_mut(address)) {
+            *known = Some(node);
+        }
+    }
+
+    /// Lets writes pass if enough nodes are members. Returns true once, when the cluster becomes settled.
+    pub(crate) fn update(&self, status: &Status) -> bool {
+        let mut unsettled = self.unsettled.lock();
+        let Some(current) = &*unsettled else { return false };
+        // Several clusters can add a node that asks them all, but it replicates only one.
+        let has_replicated = |id: &NodeId| {
+            status.membership.is_voter(*id)
+                || status.peers.iter().any(|peer| peer.id == *id && peer.match_index > Index::ZERO)
+        };
+        let members: BTreeSet<NodeId> =
+            status.membership.nodes.iter().map(|node| node.id).filter(has_replicated).collect();
+        if !current.has_majority(status, &members) {
+            return false;
+        }
+        self.holds_writes.store(false, Ordering::Relaxed);
+        unsettled.take_if(|_| members.len() > 1).is_some()
+    }
+}
+
+impl Unsettled {
+    /// Returns whether `members` include a majority of the listed nodes, or have replaced all of them.
+    fn has_majority(&self, status: &Status, members: &BTreeSet<NodeId>) -> bool {
+        let mut known = BTreeSet::from([self.own]);
+        let mut unknown = 0;
+        for (address, answered) in &self.listed {
+            let mut records = status.membership.nodes.iter();
+            match records.find(|node| node.addresses.contains(address)).map(|node| node.id).or(*answered) {
+                Some(id) => drop(known.insert(id)),
+                None => unknown += 1,
+            }
+        }
+        let listed = known.len() + unknown;
+        let is_list_met = 2 * known.intersection(members).count() > listed || members.len() >= listed;
+        is_list_met && 2 * members.len() > self.discovered
+    }
+}
