@@ -18,6 +18,7 @@ from _containers import PACKAGING, SECRETS, Container, Network, network, run, vo
 VALUES = "backup.claimName=backups,backup.keep=2,serviceMonitor.enabled=true,redis.enabled=true,options.etcd=true"
 VALUES += ",redis.sentinel=true,prometheusRule.enabled=true"
 MEMORY_REQUEST = 1 << 30
+SERVICE_ACCOUNT = "var/run/secrets/kubernetes.io/serviceaccount"
 # Pods take turns with IPv4 and dual-stack addresses. Only the families matter.
 POD_IPS = ["192.0.2.1", "192.0.2.1,2001:db8::1"]
 
@@ -35,7 +36,9 @@ def create_secrets() -> None:
 def render(values: str, *options: str) -> dict[str, Any]:
     chart = PACKAGING / "helm/coracle"
     text = run("helm", "template", "coracle", chart, "--namespace=default", "--set", values, *options)
-    return {item["kind"]: item for item in yaml.safe_load_all(text)}
+    items = list(yaml.safe_load_all(text))
+    prefixes = ["Bootstrap" if item["metadata"]["name"] == "coracle-bootstrap" else "" for item in items]
+    return {prefix + item["kind"]: item for prefix, item in zip(prefixes, items, strict=True)}
 
 
 def secrets(spec: dict[str, Any]) -> list[str]:
@@ -55,6 +58,14 @@ def manifests() -> None:
     assert secrets(archived) == ["coracle-node", "coracle-archive"] and {"secretRef": {"name": "s3"}} in node["envFrom"]
     assert {"name": "CORACLE_ARCHIVE", "value": "s3://backups/shop"} in node["env"]
     render("archive=null")
+    assert "BootstrapRole" not in objects
+    assert not objects["Deployment"]["spec"]["template"]["spec"]["automountServiceAccountToken"]
+    single = render("replicas=1")
+    admin = single["Deployment"]["spec"]["template"]["spec"]
+    assert admin["serviceAccountName"] == single["BootstrapRoleBinding"]["subjects"][0]["name"]
+    assert single["BootstrapRole"]["rules"][0]["resourceNames"] == [single["BootstrapConfigMap"]["metadata"]["name"]]
+    # The record must survive every sync and maintenance mode.
+    assert "data" not in render("replicas=1,maintenance=true")["BootstrapConfigMap"]
     # `--reuse-values` omits the values that an older chart did not have.
     render("prometheusRule=null,redis.enabled=true,redis.mode=null,redis.sentinel=null,tls.backupSecret=null")
     print("ok  render the manifests")
@@ -79,6 +90,8 @@ class Release:
             claim = source["secret"]["secretName"] if is_secret else source["persistentVolumeClaim"]["claimName"]
             sources[source["name"]] = claim
         mounts = {mount["mountPath"]: volume(sources[mount["name"]]) for mount in spec["volumeMounts"]}
+        if pod["automountServiceAccountToken"]:
+            mounts[f"/{SERVICE_ACCOUNT}"] = volume("kubernetes")
         names = [name, f"{name}.coracle-nodes", f"{name}.coracle-nodes.default.svc"]
         return self.net.add(Container(names, spec["command"], env, mounts))
 
@@ -240,9 +253,49 @@ def backup_and_restore(release: Release) -> None:
     release.check("restore a backup")
 
 
+def start_api_server(net: Network) -> Path:
+    """Returns the file with the ConfigMap that the server stores."""
+    host, folder = "kubernetes.default.svc", volume("kubernetes")
+    Path("root", SERVICE_ACCOUNT).mkdir(parents=True)
+    run("root/opt/coracle", "certs", "--host", host)
+    for name, file in [("ca.crt", "ca.pem"), ("tls.crt", f"{host}.pem"), ("tls.key", f"{host}.key")]:
+        shutil.copyfile(Path("certs", file), folder / name)
+    shutil.copy(PACKAGING.parent / "tests/packaging/_api_server.py", folder)
+    (folder / "token").write_text("token")
+    stored = folder / "configmap.json"
+    stored.write_text("{}")
+    shutil.chown(stored, folder.stat().st_uid)
+    server = net.add(Container([host], ["python3", "_api_server.py"], {}, {"/var/lib/coracle": folder}))
+    run("ip", "netns", "exec", server.address, "sh", "-c", "echo 0 > /proc/sys/net/ipv4/ip_unprivileged_port_start")
+    server.start()
+    return stored
+
+
+def single_pod(net: Network, record: Path) -> None:
+    release = Release(net)
+    release.upgrade(1)
+    release.check("install a single pod")
+    net.until("the bootstrap is recorded", lambda: "bootstrapped" in record.read_text())
+
+    release.recreate(0, volumes=True)
+    release.upgrade(1)
+    log, requests = Path("coracle-0.log"), Path("kubernetes.default.svc.log")
+    net.until("the empty pod waits", lambda: log.read_text().count("has no data and no peers") == 2)
+    before = requests.read_text().count("GET")
+    net.until("the admin pod has completed a round", lambda: requests.read_text().count("GET") >= before + 2)
+    # This fails if the pod has a cluster.
+    release.admin("bootstrap", "--alone")
+    print("ok  leave a single pod that has lost its volume to the operator")
+    release.delete(0, volumes=True)
+    net.remove("admin")
+    record.write_text("{}")
+
+
 def main(net: Network) -> None:
     manifests()
     create_secrets()
+    record = start_api_server(net)
+    single_pod(net, record)
     release = Release(net)
     release.upgrade(3)
     release.check("install")
@@ -258,6 +311,7 @@ def main(net: Network) -> None:
     for replicas in [1, 3]:
         release.upgrade(replicas)
         release.check(f"scale to {replicas}")
+        net.until("the existing cluster is recorded", lambda: "bootstrapped" in record.read_text())
     backup_and_restore(release)
 
 

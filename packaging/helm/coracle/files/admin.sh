@@ -1,6 +1,6 @@
 # shellcheck shell=sh disable=SC2154
 # Adds the pods that cannot join by themselves: those that were removed, and empty ones beside older nodes.
-# The Deployment defines $name, $replicas and $tls.
+# Also creates a single-pod cluster, once. The Deployment defines $name, $namespace, $replicas and $tls.
 trap 'exit 0' TERM
 pods=$(seq 0 $((replicas - 1)))
 host() { echo "$name-$1.$name-nodes"; }
@@ -26,7 +26,26 @@ add() {
   fi
 }
 
+# Reads or changes the ConfigMap that records whether a single pod has had a cluster.
+record() {
+  account=/var/run/secrets/kubernetes.io/serviceaccount
+  curl --silent --show-error --fail --max-time 10 --cacert $account/ca.crt \
+    --header "Authorization: Bearer $(cat $account/token)" "$@" \
+    "https://kubernetes.default.svc/api/v1/namespaces/$namespace/configmaps/$name-bootstrap"
+}
+
+# An empty pod that has had a cluster has lost its volume, and needs an operator.
+bootstrap_once() {
+  recorded=$(record) || return
+  case $recorded in *'"bootstrapped"'*) return ;; esac
+  if coracle members --timeout 3s >/dev/null 2>&1 || coracle bootstrap --alone --timeout 3s; then
+    record --request PATCH --header 'Content-Type: application/merge-patch+json' \
+      --data '{"data":{"bootstrapped":"true"}}' >/dev/null
+  fi
+}
+
 while :; do
+  if [ "$replicas" -eq 1 ]; then bootstrap_once; fi
   if members=$(coracle members --json); then
     for n in $pods; do
       if member "$n" | grep -q '"role":"voter"'; then mark "$n"; fi

@@ -29,11 +29,14 @@ app.kubernetes.io/component: {{ last . }}
 {{- $owner }}
 {{- end }}
 
-{{/* Pod settings that nodes and jobs share. */}}
+{{/* Pod settings that nodes and jobs share. Takes $, or a dict with Values and the name of a serviceAccount. */}}
 {{- define "coracle.pod" -}}
 # Service links would inject CORACLE_* variables, the prefix that coracle reads its options from.
 enableServiceLinks: false
-automountServiceAccountToken: false
+automountServiceAccountToken: {{ not (empty .serviceAccount) }}
+{{- with .serviceAccount }}
+serviceAccountName: {{ . }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001

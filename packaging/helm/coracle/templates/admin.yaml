@@ -15,7 +15,8 @@ spec:
     metadata:
       labels: {{- include "coracle.labels" (list . "admin") | nindent 8 }}
     spec:
-      {{- include "coracle.pod" . | nindent 6 }}
+      {{- $account := eq (int .Values.replicas) 1 | ternary (print $name "-bootstrap") "" }}
+      {{- include "coracle.pod" (dict "Values" .Values "serviceAccount" $account) | nindent 6 }}
       # The shell handles SIGTERM only between commands, and an interrupted command is safe to repeat.
       terminationGracePeriodSeconds: 5
       containers:
@@ -26,7 +27,7 @@ spec:
             - /bin/sh
             - -c
             - |-
-              name={{ $name }} replicas={{ int .Values.replicas }} tls={{ .Values.tls.enabled | ternary "/tls" "''" }}
+              name={{ $name }} namespace={{ .Release.Namespace }} replicas={{ int .Values.replicas }} tls={{ .Values.tls.enabled | ternary "/tls" "''" }}
               {{- .Files.Get "files/admin.sh" | trim | nindent 14 }}
           env:
             - name: CORACLE_ENDPOINTS
