@@ -28,7 +28,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 pub(crate) struct Machine {
     process: Option<(ProcessId, Arc<Control>)>,
-    mode: StartMode,
+    pub(crate) mode: StartMode,
     /// The number of times that the node has changed its peer port.
     moves: u16,
     pub(crate) transports: Transports,

@@ -145,7 +145,7 @@ pub(crate) fn check_long_failure(
     Ok(())
 }
 
-fn leader(clients: &Clients) -> Result<Host> {
+pub(crate) fn leader(clients: &Clients) -> Result<Host> {
     let views = clients.block_on(clients.native(ADMIN, None).statuses());
     let leads = |host: &Host| {
         let view = views.iter().find(|view| view.endpoint == grpc_address(*host).to_string());

@@ -14,6 +14,7 @@ cfg_if::cfg_if! {
         mod diagnosis;
         mod efficiency;
         mod faults;
+        mod mistakes;
         mod network;
         mod node;
         mod os;

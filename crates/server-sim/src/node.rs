@@ -47,6 +47,8 @@ pub(crate) enum StartMode {
     Standby,
     /// It has the same arguments as at the bootstrap, and replaces the member at its address.
     Successor,
+    /// It has no peers, like the first node of a cluster that the others have joined.
+    Alone,
 }
 
 /// The command line of one process.
@@ -152,6 +154,7 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded, .. }: &A
             }
         });
     let builder = match mode {
+        StartMode::Alone => builder,
         StartMode::Standby => builder.standby(),
         _ if shape.has_discovery => {
             let all: BTreeSet<&String> = own.iter().chain(others).collect();

@@ -23,6 +23,7 @@ use crate::{
     cluster::Cluster,
     diagnosis, efficiency,
     faults::Faults,
+    mistakes,
     network::Network,
     node::grpc_address,
     os,
@@ -147,6 +148,8 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
             check_replicas(&clients);
         });
     }
+    mistakes::make_one(&mut cluster, &network, &clients, &mut rng)?;
+    supervised(&mut cluster, || check_replicas(&clients));
     if shape.workloads.contains(&Name::Restores) {
         restores::restore(&mut cluster, &clients)?;
         supervised(&mut cluster, || check_replicas(&clients));
