@@ -162,6 +162,11 @@ fn node_waits_until_its_own_name_resolves_and_is_reachable_with_debians_address(
         Err(missing) => return skip("namespaces", &missing),
     };
     let mut node = Node::new("n1", folder.path());
+    // At its name, an empty node would wait for `coracle bootstrap --alone`.
+    node.start();
+    node.expect_ready();
+    node.kill();
+    node.wait();
     node.set_host("own-name.test");
     // The address is not that of a loopback interface, as far as the node can tell.
     node.extra = vec!["--insecure".to_owned(), "--allow-weaker-durability".to_owned()];

@@ -114,6 +114,7 @@ async fn recovery_reuses_no_lease_id_and_ends_older_watches() {
     let recover = ["recover", &data, "--yes", "--json", "--endpoints", &endpoints];
     coracle([&recover[..], &["--revision", "0"]].concat()).expect(2).stderr_has(&["too low"]);
     let start = coracle(recover).expect(0).json()["revision"].as_u64().unwrap();
+    cluster.nodes[0].peers.clear();
     cluster.nodes[0].start();
     cluster.nodes[0].expect_ready();
     assert!(start > 1_000_000_000 && grant(&cluster).parse::<u64>().unwrap() > start);

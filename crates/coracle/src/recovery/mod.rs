@@ -28,7 +28,7 @@ pub(crate) mod internal {
     pub use super::{
         backup::StoredSnapshot,
         destination::{Destination, check_replaceable},
-        directory::{is_recovered_from, is_restored, open_node, restore_node},
+        directory::{open_node, restore_node},
         format::{BackupContents, read_backup},
         pending::PendingRestore,
         rename::is_mount_point,

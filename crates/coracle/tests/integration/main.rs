@@ -15,6 +15,7 @@ mod groups;
 mod join;
 mod leading;
 mod locks;
+mod lone_cluster;
 mod machines;
 mod many_groups;
 mod memory;

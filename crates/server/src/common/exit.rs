@@ -229,6 +229,7 @@ fn refusal_code(refusal: &FoundingRefusal) -> Code {
     match refusal {
         FoundingRefusal::ClusterName { .. }
         | FoundingRefusal::ListsDisagree { .. }
+        | FoundingRefusal::OtherCluster { .. }
         | FoundingRefusal::StateMachine { .. } => Code::Configuration,
         _ => Code::Refused,
     }

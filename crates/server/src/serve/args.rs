@@ -45,7 +45,8 @@ pub(crate) struct ServeArgs {
     #[arg(required = true, value_name = "ADDRESS", value_parser = parse::address)]
     pub(crate) addresses: Vec<Address>,
     /// Bootstrap a new cluster from these peer addresses. Without --peers, --join, --standby or --discover, the node
-    /// bootstraps a single-node cluster. After that, the list is only used to find members that have moved
+    /// bootstraps a single-node cluster, which at a non-loopback address needs `coracle bootstrap --alone`.
+    /// A single-node cluster accepts no writes until a majority of the listed nodes are members
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address, conflicts_with_all = ["join", "standby"])]
     pub(crate) peers: Vec<Address>,
     /// Join an existing cluster through these members, trying each in turn. Ignored once the node is a member

@@ -251,7 +251,7 @@ fn node_shuts_down_when_standard_input_closes_and_keeps_its_data() {
 }
 
 #[test]
-fn single_node_bootstrap_is_logged_once_and_later_peers_are_ignored() {
+fn single_node_bootstrap_is_logged_once_and_later_peers_hold_writes() {
     let directory = tempfile::tempdir().unwrap();
     let storage = format!("file:{}", directory.path().join("n1").display());
     let log = |args: &[&str]| {
@@ -268,11 +268,10 @@ fn single_node_bootstrap_is_logged_once_and_later_peers_are_ignored() {
     assert!(first.contains(&bootstrapped) && first.contains("--join"), "{first}");
     let second = log(&[]);
     assert!(!second.contains("alone"), "{second}");
-    let third = log(&["--peers", "/ip4/127.0.0.1/tcp/1,/ip4/127.0.0.1/tcp/2"]);
-    let parts = ["--peers is ignored", &storage, "another --storage", "--join /ip4/127.0.0.1/tcp/"];
-    assert!(parts.iter().all(|part| third.contains(part)), "{third}");
-    let fourth = log(&["--join", "/ip4/127.0.0.1/tcp/1"]);
-    assert!(fourth.contains("--join is ignored") && fourth.contains("another --storage"), "{fourth}");
+    for option in ["--peers", "--join"] {
+        let later = log(&[option, "/ip4/127.0.0.1/tcp/1,/ip4/127.0.0.1/tcp/2"]);
+        assert!(later.contains("accepts no writes") && later.contains("empty storage and `--join`"), "{later}");
+    }
 }
 
 #[test]
