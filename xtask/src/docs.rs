@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for (path, bytes) in sources {
         write(&folder.join("src").join(path), &bytes)?;
     }
-    let mut mdbook = builder(cargo_tool("mdbook", None)?);
+    let mut mdbook = builder(cargo_tool("mdbook")?);
     step("build the manual", mdbook.arg("build").arg(&folder).args(options.open.then_some("--open")))?;
     println!("{}", folder.join("book/index.html").display());
     Ok(())

@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         bail!("unknown target {unknown}; expected one of {}", all.join(", "));
     }
     let chosen = if options.targets.is_empty() { &all } else { &options.targets };
-    let fuzz = tools::cargo_tool("cargo-fuzz", None)?;
+    let fuzz = tools::cargo_tool("cargo-fuzz")?;
     fs::create_dir_all(output_folder().join("logs")).context("could not create target/fuzz")?;
     fs::create_dir_all(scratch()).with_context(|| format!("could not create {}", scratch().display()))?;
     build(&fuzz)?;

@@ -28,22 +28,15 @@ pub(crate) fn run() -> Result<()> {
 }
 
 /// Returns the path of a cargo subcommand, building it in `target/tools` unless a matching version is installed.
-pub(crate) fn cargo_tool(name: &str, version: Option<&str>) -> Result<PathBuf> {
+pub(crate) fn cargo_tool(name: &str) -> Result<PathBuf> {
     let tools = root().join("target/tools");
     let ours = tools.join(format!("bin/{name}{EXE_SUFFIX}"));
-    let is_usable = |path: &PathBuf| {
-        let printed = stdout_of(builder(path).arg("--version"));
-        printed
-            .is_ok_and(|printed| version.is_none_or(|version| printed.split_whitespace().any(|word| word == version)))
-    };
+    let is_usable = |path: &PathBuf| stdout_of(builder(path).arg("--version")).is_ok();
     if let Some(found) = [ours.clone()].into_iter().chain(debian::installed(name)).find(is_usable) {
         return Ok(found);
     }
     let mut install = cargo();
     install.args(["install", "--locked", "--force", "--root"]).arg(&tools).arg(name);
-    step(
-        &format!("building {name} in target/tools"),
-        install.args(version.map(|version| format!("--version={version}"))),
-    )?;
+    step(&format!("building {name} in target/tools"), &mut install)?;
     Ok(ours)
 }
