@@ -198,7 +198,8 @@ impl From<StorageError> for RecoveryError {
 /// Returns the revision at which a cluster restored from a backup at revision `backup` starts.
 fn start_revision(backup: Revision, requested: Option<Revision>, now: SystemTime) -> Result<Revision, RecoveryError> {
     let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
-    let revision = requested.unwrap_or(Revision(backup.0.saturating_add(REVISION_GAP).max(micros)));
+    let revision =
+        requested.unwrap_or(Revision(backup.0.saturating_add(skipped_revisions(backup, micros)).max(micros)));
     if revision.0 > START_REVISION_MAX {
         return Err(RecoveryError::RevisionTooHigh { revision, max: Revision(START_REVISION_MAX) });
     }
@@ -206,6 +207,18 @@ fn start_revision(backup: Revision, requested: Option<Revision>, now: SystemTime
         return Err(RecoveryError::RevisionTooLow { requested: revision, backup });
     }
     Ok(revision)
+}
+
+/// Returns how many revisions a restore skips at least. This grows with the clock, so that a later restore of the same
+/// backup starts higher even while the revision is ahead of the clock.
+///
+/// Only a restored cluster has such a revision, which then also tells its age. The time in the backup would not do,
+/// because it follows the rows, and older backups have none.
+fn skipped_revisions(Revision(backup): Revision, micros: u64) -> u64 {
+    let half_age = micros.abs_diff(backup) / 2;
+    let growth =
+        if micros >= backup { REVISION_GAP + half_age } else { REVISION_GAP.pow(2) / (REVISION_GAP + half_age) };
+    REVISION_GAP + growth
 }
 
 fn check_format(found: u32) -> Result<(), RecoveryError> {
@@ -234,10 +247,24 @@ mod tests {
     fn restore_starts_at_the_larger_of_the_gap_and_the_clock() {
         let now = 1_800_000_000_000_000;
         assert_eq!(start(122, None, now).unwrap(), now);
-        assert_eq!(start(122, None, 0).unwrap(), 1_000_000_122);
-        assert_eq!(start(now - 1, None, now).unwrap(), now + 999_999_999);
+        assert_eq!(start(122, None, 122).unwrap(), 2_000_000_122);
+        assert_eq!(start(now, None, now).unwrap(), now + 2_000_000_000);
+        assert!(start(now, None, 0).unwrap() >= now + 1_000_000_000);
         let before_1970 = UNIX_EPOCH - Duration::from_secs(1);
-        assert_eq!(start_revision(Revision(1), None, before_1970).unwrap(), Revision(1_000_000_001));
+        assert_eq!(start_revision(Revision(1), None, before_1970).unwrap(), Revision(2_000_000_001));
+    }
+
+    #[test]
+    fn later_restore_of_a_backup_starts_higher_however_often_its_cluster_was_just_restored() {
+        let (now, second) = (1_800_000_000_000_000, 1_000_000);
+        let mut backup = 122;
+        for restores in 0..5 {
+            for at in (0..200).map(|minutes| now + minutes * 60 * second) {
+                let [first, next] = [at, at + second].map(|at| start(backup, None, at).unwrap());
+                assert!(first >= backup + REVISION_GAP && next > first + 20_000, "{restores}: {first}, then {next}");
+            }
+            backup = start(backup, None, now).unwrap();
+        }
     }
 
     #[test]

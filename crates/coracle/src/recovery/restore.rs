@@ -50,9 +50,9 @@ pub struct RestoredCluster {
 ///
 /// The cluster and the node get new IDs, so nodes and clients from the original cluster are rejected.
 ///
-/// The cluster starts at the backup's revision plus 10^9, or at the Unix time in microseconds if that is larger, so it
-/// does not reuse revisions or lease IDs that were issued after the backup. Only the clock keeps two restores of the
-/// same backup apart; use [`restore_at`] if it cannot be trusted.
+/// The cluster starts at least 10^9 above the backup's revision, and not below the Unix time in microseconds, so it
+/// does not reuse revisions or lease IDs that were issued after the backup. A later restore of the same backup starts
+/// higher. That relies on the clock; use [`restore_at`] if it cannot be trusted.
 ///
 /// A new directory is built as `NAME.part` and renamed when it is complete. The next restore into the same directory
 /// deletes a leftover `NAME.part`. A node refuses to start on an [incomplete restore](crate::incomplete_restore()).
