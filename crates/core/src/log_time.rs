@@ -22,6 +22,8 @@ const FINE_RESOLUTION: Duration = Duration::from_millis(5);
 
 /// The byte that follows the time in a light time entry.
 const LIGHT: u8 = 1;
+/// The byte that follows the time in a dated time entry, before the two ends of its [`WallTime`].
+const DATED: u8 = 2;
 
 /// First cluster format with time entries. It precedes `ClusterFormat::V0_1_1`, because other drivers of the core may
 /// have chosen this number.
@@ -29,6 +31,29 @@ pub(crate) const TIME_FORMAT: u32 = 2;
 
 /// First cluster format with light time entries.
 pub(crate) const LIGHT_TIME_FORMAT: u32 = ClusterFormat::V0_1_4.number();
+
+/// First cluster format with dated time entries.
+pub(crate) const DATED_TIME_FORMAT: u32 = ClusterFormat::V0_2_0.number();
+
+/// The time of day on which a majority of the voters agree, in milliseconds since the Unix epoch.
+///
+/// The true time lies between the two ends, unless most voters' clocks are wrong. Unlike [`LogTime`], it includes
+/// outages, and it jumps in either direction when a majority corrects its clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WallTime {
+    /// A majority's clocks have reached this time.
+    pub earliest: i64,
+    /// A majority's clocks have not passed this time.
+    pub latest: i64,
+}
+
+impl WallTime {
+    /// Moves both ends by `millis`, which may be negative. Saturates on overflow.
+    #[must_use]
+    pub const fn shifted(self, millis: i64) -> WallTime {
+        WallTime { earliest: self.earliest.saturating_add(millis), latest: self.latest.saturating_add(millis) }
+    }
+}
 
 /// A group's replicated clock: the total time it has had a leader since it started keeping time. It is identical on all
 /// replicas.
@@ -119,11 +144,26 @@ impl Entry {
         Entry { kind: EntryKind::Noop, data: [&time.0.to_be_bytes()[..], &[LIGHT]].concat().into() }
     }
 
-    /// Returns the time if this is a time entry, light or not.
+    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 20.
+    pub fn dated_time(time: LogTime, wall: WallTime) -> Entry {
+        let data = [&time.0.to_be_bytes()[..], &[DATED], &wall.earliest.to_be_bytes(), &wall.latest.to_be_bytes()];
+        Entry { kind: EntryKind::Noop, data: data.concat().into() }
+    }
+
+    /// Returns the time if this is any kind of time entry.
     pub fn log_time(&self) -> Option<LogTime> {
         let data = (self.kind == EntryKind::Noop).then_some(&self.data[..])?;
-        let (time, [] | [LIGHT]) = data.split_first_chunk()? else { return None };
-        Some(LogTime(u64::from_be_bytes(*time)))
+        let (time, rest) = data.split_first_chunk()?;
+        (matches!(rest, [] | [LIGHT]) || self.wall_time().is_some()).then(|| LogTime(u64::from_be_bytes(*time)))
+    }
+
+    /// Returns the wall time if this is a [dated time entry](Entry::dated_time).
+    pub fn wall_time(&self) -> Option<WallTime> {
+        let data = (self.kind == EntryKind::Noop).then_some(&self.data[..])?;
+        let (&[earliest, latest], []) = data.get(size_of::<u64>()..)?.strip_prefix(&[DATED])?.as_chunks() else {
+            return None;
+        };
+        Some(WallTime { earliest: i64::from_be_bytes(earliest), latest: i64::from_be_bytes(latest) })
     }
 
     /// Returns whether this is a [light time entry](Entry::light_time).
@@ -165,6 +205,18 @@ mod tests {
         assert!(!Entry::time(time).is_light_time() && !Entry::command(light.data).is_light_time());
         let unknown = Entry { kind: EntryKind::Noop, data: Bytes::from_static(&[2; 9]) };
         assert_eq!((unknown.log_time(), unknown.is_light_time()), (None, false));
+    }
+
+    #[test]
+    fn dated_time_entry_holds_both_ends_of_the_wall_time() {
+        let (time, wall) = (LogTime::from_millis(3), WallTime { earliest: 0x0405, latest: 0x0406 });
+        let dated = Entry::dated_time(time, wall);
+        assert_eq!(dated.data, b"\0\0\0\0\0\0\0\x03\x02\0\0\0\0\0\0\x04\x05\0\0\0\0\0\0\x04\x06"[..]);
+        assert_eq!((dated.log_time(), dated.wall_time(), dated.is_light_time()), (Some(time), Some(wall), false));
+        let cut = Entry { kind: EntryKind::Noop, data: dated.data.slice(..24) };
+        for other in [Entry::time(time), Entry::light_time(time), Entry::command(dated.data), cut] {
+            assert_eq!(other.wall_time(), None, "{other:?}");
+        }
     }
 
     #[test]

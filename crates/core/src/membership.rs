@@ -4,7 +4,7 @@ use alloc::{collections::BTreeSet, string::String, vec::Vec};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::{ClusterId, DecodeError, Incarnation, NodeId};
+use crate::{ClusterId, DecodeError, Incarnation, NodeId, quorum::Quorum};
 
 /// A node's role in a membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -138,6 +138,11 @@ impl Membership {
     #[doc(hidden)]
     pub fn has_majority_without(&self, id: NodeId) -> bool {
         2 * self.voters().filter(|voter| *voter != id).count() > self.voters().count()
+    }
+
+    /// Returns whether `nodes` include a majority of the voters, and during joint consensus of the old voters too.
+    pub fn is_quorum(&self, nodes: &[NodeId]) -> bool {
+        Quorum::new(self).reached(|id| nodes.contains(&id))
     }
 
     /// Returns whether the group is in joint consensus.

@@ -11,7 +11,7 @@ use core::time::Duration;
 
 use bytes::Buf;
 
-use crate::{Body, Forwarded, GroupId, Index, LogTime, Term};
+use crate::{Body, Forwarded, GroupId, Index, LogTime, Term, Time};
 
 /// Marks a disk report. It exceeds every term, so older versions ignore the report as an invalid clock reading.
 const DISK_REPORT: u64 = 1 << 63;
@@ -27,6 +27,17 @@ pub enum SideMessage {
     ClockReading(ClockReading),
     /// Asks the leader for a time entry (C27).
     TimeRequest,
+    /// Tells the leader that a client of the sender waits for keys to expire (C27).
+    AwaitingExpiry,
+    /// Asks a voter for its system time (C41).
+    WallTimeRequest(WallTimeRequest),
+    /// Response to `WallTimeRequest`.
+    WallTimeResponse {
+        /// The request.
+        request: WallTimeRequest,
+        /// The sender's system time in milliseconds since the Unix epoch, read after the request arrived.
+        unix_millis: i64,
+    },
     /// A follower's free space (C30).
     DiskReport {
         /// The measurement.
@@ -93,6 +104,15 @@ pub struct ClockReading {
     pub term: Term,
     /// The log time that the leader has reached.
     pub time: LogTime,
+}
+
+/// A leader's request for a voter's system time. The response repeats it, so the leader knows the round trip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WallTimeRequest {
+    /// The leader's term.
+    pub term: Term,
+    /// The leader's monotonic clock when it sent the request.
+    pub sent_at: Time,
 }
 
 /// Free disk space in bytes.
@@ -171,6 +191,11 @@ impl SideMessage {
             SideMessage::GroupStopped(group) => (10, &[group.0]),
             SideMessage::Signal(Signal::Stalled) => (11, &[]),
             SideMessage::Signal(Signal::AwaitingEntries { acknowledged }) => (12, &[acknowledged.0]),
+            SideMessage::AwaitingExpiry => (13, &[]),
+            SideMessage::WallTimeRequest(request) => (14, &[request.term.0, request.sent_at.0]),
+            SideMessage::WallTimeResponse { request, unix_millis } => {
+                (15, &[request.term.0, request.sent_at.0, unix_millis.cast_unsigned()])
+            }
         };
         let reply = fields.iter().flat_map(|field| field.to_le_bytes()).collect();
         Body::ProposeResponse {
@@ -198,6 +223,12 @@ impl SideMessage {
             10 => SideMessage::GroupStopped(GroupId(next()?)),
             11 => SideMessage::Signal(Signal::Stalled),
             12 => SideMessage::Signal(Signal::AwaitingEntries { acknowledged: index(next()?)? }),
+            13 => SideMessage::AwaitingExpiry,
+            14 => SideMessage::WallTimeRequest(WallTimeRequest { term: term(next()?)?, sent_at: Time(next()?) }),
+            15 => SideMessage::WallTimeResponse {
+                request: WallTimeRequest { term: term(next()?)?, sent_at: Time(next()?) },
+                unix_millis: next()?.cast_signed(),
+            },
             _ => return None,
         })
     }
@@ -216,7 +247,10 @@ impl SideMessage {
                 Body::Heartbeat { round: leaderships, leader_commit: Index(notices) }
             }
             SideMessage::GroupStopped(group) => Body::ReadIndex { nonce: group.0, sequence: 0 },
-            SideMessage::Unknown => return None,
+            SideMessage::AwaitingExpiry
+            | SideMessage::WallTimeRequest(_)
+            | SideMessage::WallTimeResponse { .. }
+            | SideMessage::Unknown => return None,
         })
     }
 }
@@ -313,6 +347,19 @@ mod tests {
         ];
         assert_eq!(each_kind(9, 100).map(SideMessage::to_body), released);
         assert_eq!(each_kind(9, 100).map(|message| message.to_body_for(false)), released.map(Some));
+    }
+
+    #[test]
+    fn c41_messages_about_clocks_travel_only_in_carriers() {
+        let request = WallTimeRequest { term: Term(9), sent_at: Time(100) };
+        for (message, body) in [
+            (SideMessage::AwaitingExpiry, carrier(13, &[])),
+            (SideMessage::WallTimeRequest(request), carrier(14, &[9, 100])),
+            (SideMessage::WallTimeResponse { request, unix_millis: -1 }, carrier(15, &[9, 100, u64::MAX])),
+        ] {
+            assert_eq!((SideMessage::from_body(&body), message.to_body()), (Some(message), body));
+            assert_eq!(message.to_body_for(false), None);
+        }
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub mod internal {
 
     pub use crate::api::{
         Backoff, RankedScan, index_range,
-        limits::within,
+        limits::{LEASE_TTL_MAX, within},
         needs_later_format,
         resume::{PageMemory, read_revisions, resuming_watch, resuming_watch_with},
     };

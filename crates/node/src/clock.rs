@@ -9,7 +9,7 @@ use std::{
     pin::pin,
     sync::{Arc, Weak, mpsc},
     task::{Context, Wake, Waker},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use coracle_core::Time;
@@ -34,6 +34,19 @@ impl Clock {
 
     pub(crate) fn now(self) -> Time {
         Time::ZERO.plus(self.0.elapsed())
+    }
+
+    /// Returns a reading of this clock, and the system time at that moment in milliseconds since the Unix epoch. The
+    /// latter stops and jumps along with a paused clock.
+    pub(crate) fn system_time(self) -> (Time, i64) {
+        let read = |_| (std::time::Instant::now(), SystemTime::now(), std::time::Instant::now());
+        // A thread that is preempted between two clocks would see a right one as wrong.
+        let [first, second] = [(); 2].map(read);
+        let (instant, system, _) = std::cmp::min_by_key(first, second, |(before, _, after)| *after - *before);
+        let now = Instant::now();
+        let system = system + now.into_std().duration_since(instant) - instant.duration_since(now.into_std());
+        let unix_millis = system.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        (Time::ZERO.plus(now - self.0), i64::try_from(unix_millis).unwrap_or(i64::MAX))
     }
 
     /// Converts `at`, unless it overflows the system clock.
@@ -191,6 +204,16 @@ mod tests {
             assert_eq!(sleep_if_paused(MINUTE, || true), MINUTE);
         };
         assert_eq!(time_on_thread(work).await, MINUTE + Duration::from_secs(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn system_time_follows_a_paused_clock() {
+        let clock = Clock::start();
+        let (_, before) = clock.system_time();
+        tokio::time::sleep(60 * MINUTE).await;
+        let (now, after) = clock.system_time();
+        assert_eq!(now.since(Time::ZERO), 60 * MINUTE);
+        assert!((after - before).abs_diff(3_600_000) < 60_000, "{before}, then {after}");
     }
 
     #[tokio::test]

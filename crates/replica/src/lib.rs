@@ -81,6 +81,7 @@ mod streams;
 #[cfg(test)]
 mod testing;
 mod tombstone;
+mod wall_clock;
 
 pub use balancer::Balancer;
 pub use bootstrap::{

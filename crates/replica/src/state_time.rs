@@ -1,12 +1,15 @@
 //! Time (C27), size and refusals of the state machine, which its worker shares with the replica.
 
-use std::sync::{
-    Arc, OnceLock,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    fmt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use coracle_core::LogTime;
-use coracle_storage::{StateMachine, StorageError};
+use coracle_storage::{ExpiringKeys, StateMachine, StorageError};
 
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
@@ -28,6 +31,15 @@ struct Shared {
     application_failure: OnceLock<String>,
     /// Set by the replica, for queries.
     current: AtomicU64,
+    expiring_keys: OnceLock<Keys>,
+}
+
+struct Keys(Arc<dyn ExpiringKeys>);
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ExpiringKeys")
+    }
 }
 
 impl Default for StateTime {
@@ -36,7 +48,17 @@ impl Default for StateTime {
         let [time, deadline, size, current] = [NONE; 4].map(AtomicU64::new);
         let [is_overdue, is_snapshot_refused] = [false; 2].map(AtomicBool::new);
         let application_failure = OnceLock::new();
-        let shared = Shared { time, deadline, size, is_overdue, is_snapshot_refused, application_failure, current };
+        let expiring_keys = OnceLock::new();
+        let shared = Shared {
+            time,
+            deadline,
+            size,
+            is_overdue,
+            is_snapshot_refused,
+            application_failure,
+            current,
+            expiring_keys,
+        };
         StateTime(Arc::new(shared))
     }
 }
@@ -44,6 +66,9 @@ impl Default for StateTime {
 impl StateTime {
     pub(crate) fn of(machine: &dyn StateMachine) -> StateTime {
         let time = StateTime::default();
+        if let Some(keys) = machine.capabilities().get() {
+            time.0.expiring_keys.get_or_init(|| Keys(keys));
+        }
         time.update(machine);
         time
     }
@@ -66,6 +91,16 @@ impl StateTime {
     /// Returns the time at which the state changes by itself.
     pub(crate) fn deadline(&self) -> Option<LogTime> {
         read(&self.0.deadline)
+    }
+
+    /// Returns whether the state machine offers [`ExpiringKeys`].
+    pub(crate) fn has_expiring_keys(&self) -> bool {
+        self.0.expiring_keys.get().is_some()
+    }
+
+    /// Returns [`ExpiringKeys::is_awaited`].
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.0.expiring_keys.get().is_some_and(|keys| keys.0.is_awaited())
     }
 
     /// Returns the value of [`StateMachine::size_hint`].

@@ -52,6 +52,16 @@ impl fmt::Debug for Capabilities {
     }
 }
 
+/// A [capability](Capabilities) of a state machine whose deadlines are the TTLs of data.
+///
+/// They count outages, so while one is pending, a new leader serves no request before it has written the
+/// [wall time](coracle_core::Entry::wall_time). They may also be many, so deadlines that nobody observes share a time
+/// entry every [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
+pub trait ExpiringKeys: Send + Sync {
+    /// Returns whether a client of this replica may be waiting for the next deadlines. Must not block.
+    fn is_awaited(&self) -> bool;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -79,7 +79,7 @@ pub mod internal;
 #[cfg(feature = "rows")]
 mod rows;
 
-pub use capabilities::Capabilities;
+pub use capabilities::{Capabilities, ExpiringKeys};
 #[doc(hidden)]
 pub use checksum::crc32;
 #[doc(hidden)]

@@ -4,11 +4,12 @@ use std::{
     fs,
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use coracle_tests::{
     binary::binary,
+    cli::coracle,
     cluster::Cluster,
     scope::skip,
     wait::{eventually, eventually_correct, wait_until},
@@ -157,4 +158,37 @@ fn c27_time_to_live_continues_after_a_leader_crash_and_a_clean_restart() {
 #[test]
 fn c27_time_to_live_continues_after_a_clean_restart_of_a_single_node() {
     check_time_is_kept(&mut cluster_with_lock(1), restart_cleanly);
+}
+
+#[test]
+fn c41_keys_expire_during_an_outage_and_in_a_backup_but_leases_do_not() {
+    // With several nodes, the round trips on an overloaded machine would make the outage's length uncertain.
+    let mut cluster = cluster_with_lock(1);
+    let lease = cluster.cli(&["lease", "grant", "10m"]).expect(0).stdout.trim().to_owned();
+    cluster.cli(&["put", "leased", "x", "--lease", &lease]).expect(0);
+    let backup = cluster.folder().join("backup").display().to_string();
+    cluster.cli(&["put", "token", "x", "--ttl", "3s"]).expect(0);
+    let expired_at = Instant::now() + Duration::from_secs(4);
+    cluster.cli(&["backup", &backup]).expect(0);
+    cluster.kill_all();
+    wait_until("the key's TTL passes", || Instant::now() > expired_at);
+
+    let first_read = |cluster: &Cluster| {
+        eventually("a read succeeds", || match cluster.cli(&["scan", "--keys"]) {
+            output if output.code == Some(0) => Ok(output.stdout),
+            output => Err(format!("{output:?}")),
+        })
+    };
+    cluster.restart_all();
+    assert_eq!(first_read(&cluster), "leased\nlock\n");
+
+    cluster.cli(&["restore", &backup, "--only", "token"]).expect(0);
+    cluster.cli(&["get", "token"]).expect(1);
+
+    let mut restored = Cluster::with_nodes(1, &[]);
+    restored.kill_all();
+    restored.wipe(0);
+    coracle(["restore", &backup, "--storage", &format!("file:{}", restored.nodes[0].data.display())]).expect(0);
+    restored.restart_all();
+    assert_eq!(first_read(&restored), "leased\nlock\n");
 }

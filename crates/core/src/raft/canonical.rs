@@ -369,11 +369,11 @@ impl ProposalBatch {
 impl LeaderReads {
     fn canonical(&self, clock: Clock) -> impl Form {
         // All reads of `in_round` are in the same round.
-        let LeaderReads { arrived, in_round, count, receivers, quick_until } = self;
+        let LeaderReads { arrived, in_round, count, receivers, quick_until, delayed_until } = self;
         let in_round: Vec<_> = in_round.iter().map(|(_, index, origin)| (*index, *origin)).collect();
         // The time matters only during a round.
         let is_quick = !in_round.is_empty() && clock.is_armed(*quick_until);
-        (arrived, in_round, *count, receivers, is_quick)
+        (arrived, in_round, *count, receivers, is_quick, *delayed_until)
     }
 }
 

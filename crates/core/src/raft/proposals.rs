@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::{Raft, RoleState, leader::Leader, outputs::Dirty};
 use crate::{
-    Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time,
-    log_time::{LIGHT_TIME_FORMAT, TIME_FORMAT, resolution_in},
+    Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time, WallTime,
+    log_time::{DATED_TIME_FORMAT, LIGHT_TIME_FORMAT, TIME_FORMAT, resolution_in},
 };
 
 /// Consecutive proposals with consecutive log positions.
@@ -74,6 +74,11 @@ impl Raft {
     /// Like [`append_time`](Raft::append_time), but appends a [light time entry](Entry::light_time).
     pub fn append_light_time(&mut self, now: Time, time: LogTime) -> Option<Index> {
         self.append_time_entry(now, Entry::light_time(time), LIGHT_TIME_FORMAT)
+    }
+
+    /// Like [`append_time`](Raft::append_time), but appends a [dated time entry](Entry::dated_time).
+    pub fn append_dated_time(&mut self, now: Time, time: LogTime, wall: WallTime) -> Option<Index> {
+        self.append_time_entry(now, Entry::dated_time(time, wall), DATED_TIME_FORMAT)
     }
 
     /// Returns the [time resolution](crate::ClusterFormat::time_resolution) for the next command.

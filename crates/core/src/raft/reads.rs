@@ -3,7 +3,7 @@
 use alloc::{collections::VecDeque, vec::Vec};
 use core::time::Duration;
 
-use super::{Raft, RoleState, rules};
+use super::{Raft, RoleState, outputs::Dirty, rules};
 use crate::{Body, Bug, Index, NodeId, Output, ReadId, RejectReason, Time};
 
 /// A round is quick if a majority answers it within the heartbeat interval divided by this number.
@@ -23,6 +23,8 @@ pub(super) struct LeaderReads {
     pub(super) receivers: Option<Vec<NodeId>>,
     /// Time until which the current round is quick.
     pub(super) quick_until: Time,
+    /// No round starts before this index is committed. See [`Raft::delay_reads`].
+    pub(super) delayed_until: Index,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -124,6 +126,19 @@ impl Raft {
         leader.reads.open_round().is_some() && leader.reads.arrived.is_empty()
     }
 
+    /// Makes this leader's next reads, and its followers', wait until `index` is committed, so that they see that
+    /// entry. A later call replaces the index, and the delay ends with the term.
+    pub fn delay_reads(&mut self, index: Index) {
+        if let RoleState::Leader(leader) = &mut self.role {
+            leader.reads.delayed_until = index;
+            self.outputs.dirty = Dirty::Everything;
+        }
+    }
+
+    fn are_reads_delayed(&self) -> bool {
+        matches!(&self.role, RoleState::Leader(leader) if self.commit_index < leader.reads.delayed_until)
+    }
+
     pub(super) fn on_read(&mut self, first: ReadId, count: u32, is_lease: bool) {
         if count == 0 {
             return;
@@ -133,7 +148,7 @@ impl Raft {
             let reason = RejectReason::NotLeader { leader: None };
             return self.outputs.results.push(Output::ReadFailed { first, count, reason });
         }
-        if is_lease && self.has_lease() {
+        if is_lease && self.has_lease() && !self.are_reads_delayed() {
             let index = self.commit_index;
             return self.outputs.results.push(Output::ReadReady { first, count, index });
         }
@@ -168,7 +183,7 @@ impl Raft {
     /// Starts a round for the reads that have arrived.
     /// There is one round at a time. Reads that arrive during a round share the next one.
     pub(super) fn advance_leader_reads(&mut self) {
-        if !self.may_answer_reads() {
+        if !self.may_answer_reads() || self.are_reads_delayed() {
             return;
         }
         let RoleState::Leader(leader) = &mut self.role else { return };

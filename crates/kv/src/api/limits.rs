@@ -11,8 +11,10 @@ use crate::api::{
     packed::KEY_BYTES_MAX,
 };
 
-/// Maximum TTL for a key or lease: ten years.
-const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// Maximum TTL for a lease, and before cluster format 20 for a key: ten years.
+pub const LEASE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// Maximum TTL for a key. Its deadline still fits into 64 bits.
+const KEY_TTL_MAX: Duration = Duration::from_millis(i64::MAX.unsigned_abs());
 /// Maximum TTL for a replicated pin: one day. The old versions that a pin retains take up space on every node.
 const PIN_MAX: Duration = Duration::from_secs(86_400);
 /// Maximum number of keys that a procedure expects and writes. The log entry size limit also applies.
@@ -101,19 +103,27 @@ impl Limits {
     /// # Errors
     /// [`Error::LimitExceeded`], naming the limit.
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
+        self.check_update_within(update, KEY_TTL_MAX)
+    }
+
+    /// Like [`Limits::check_update`], in a cluster format that limits the TTLs of keys to `ttl_max`.
+    ///
+    /// # Errors
+    /// [`Error::LimitExceeded`], naming the limit.
+    pub fn check_update_within(&self, update: &WriteRequest, ttl_max: Duration) -> Result<()> {
         match update {
-            WriteRequest::Transaction(transaction) => self.check_transaction(transaction),
-            WriteRequest::Grant(ttl) | WriteRequest::GrantWithId(_, ttl) => check_duration("ttl", *ttl, TTL_MAX),
+            WriteRequest::Transaction(transaction) => self.check_transaction(transaction, ttl_max),
+            WriteRequest::Grant(ttl) | WriteRequest::GrantWithId(_, ttl) => check_duration("ttl", *ttl, LEASE_TTL_MAX),
             WriteRequest::KeepAlive(leases) => within("batch_ops_max", self.batch_ops_max, leases.len()),
             WriteRequest::Pin { hold, .. } => check_duration("pin", *hold, PIN_MAX),
-            WriteRequest::Effects(effects) => self.check_effects(effects),
+            WriteRequest::Effects(effects) => self.check_effects(effects, ttl_max),
             WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) | WriteRequest::History(_) => {
                 Ok(())
             }
         }
     }
 
-    fn check_effects(&self, effects: &Effects) -> Result<()> {
+    fn check_effects(&self, effects: &Effects, ttl_max: Duration) -> Result<()> {
         within("batch_ops_max", EFFECTS_MAX, effects.expected.len() + effects.conditions.len() + effects.writes.len())?;
         effects.patches.iter().try_for_each(|patch| within("value_bytes_max", self.value_bytes_max, patch.end()))?;
         for (key, effect) in &effects.writes {
@@ -130,7 +140,7 @@ impl Limits {
                 Effect::Put(_, Expiry::After(ttl))
                 | Effect::Expire(Expiry::After(ttl))
                 | Effect::Edit(_, Expiry::After(ttl)) => {
-                    check_duration("ttl", *ttl, TTL_MAX)?;
+                    check_duration("ttl", *ttl, ttl_max)?;
                 }
                 // Attaching a key this way would bypass the lease's ownership check and key limit.
                 Effect::Put(_, Expiry::Lease(lease))
@@ -144,7 +154,7 @@ impl Limits {
         within("batch_bytes_max", KEY_BYTES_MAX, effects.writes.iter().map(|(key, _)| key.len()).sum())
     }
 
-    fn check_transaction(&self, transaction: &Transaction) -> Result<()> {
+    fn check_transaction(&self, transaction: &Transaction, ttl_max: Duration) -> Result<()> {
         let steps = transaction.then.len() + transaction.otherwise.len();
         within("batch_ops_max", self.batch_ops_max, transaction.all_conditions().count() + steps)?;
         [&transaction.then, &transaction.otherwise].into_iter().try_for_each(|steps| check_nesting(steps, 0))?;
@@ -154,7 +164,7 @@ impl Limits {
         let fields = fields(transaction).zip(stored);
         self.check_fields(fields.flat_map(|(fields, is_stored)| fields.map(|field| (field, is_stored))))?;
         expiries(transaction).try_for_each(|expiry| match expiry {
-            Expiry::After(ttl) => check_duration("ttl", ttl, TTL_MAX),
+            Expiry::After(ttl) => check_duration("ttl", ttl, ttl_max),
             Expiry::Never | Expiry::Lease(_) | Expiry::Keep | Expiry::At(_) => Ok(()),
         })
     }

@@ -341,6 +341,12 @@ pub trait StateReader: Send + Sync {
     /// Returns an estimate of the current log time, since an idle group rarely writes time entries.
     fn probable_time(&self) -> Duration;
 
+    /// Returns the earliest and the latest Unix time, in milliseconds, at which that clock can have read zero. Returns
+    /// `None` unless a majority of the voters agrees on the time of day (C41).
+    fn unix_start(&self) -> Option<(i64, i64)> {
+        None
+    }
+
     /// Returns the time that the store adds to each TTL, because log time advances in steps. It only ever shrinks.
     fn time_resolution(&self) -> Duration {
         Duration::from_millis(100)

@@ -401,8 +401,8 @@ pub enum ReadResponse {
     Lease(Option<LeaseStatus>),
     /// The scan's first page. If `more` is set, the node holds a snapshot at the read's revision.
     Opened(ScanPage),
-    /// Key deadlines in log time, a monotonic clock that starts when the cluster is created and is independent of the
-    /// wall clock.
+    /// Key deadlines in log time, a monotonic clock that starts when the cluster is created. For keys, it includes the
+    /// outages that their TTLs have counted.
     Deadlines {
         /// The current log time.
         now: Duration,

@@ -2,7 +2,11 @@
 //!
 //! A backup uses the same format as other [snapshots](super::snapshot).
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::LogTime;
@@ -14,6 +18,7 @@ use super::{
     comparison, expiry, format,
     head::{KeyExpiry, StoredValue},
     layout, leases,
+    outages::Outages,
     past::{deletions, history},
     snapshot, users,
 };
@@ -79,8 +84,9 @@ pub struct BackupSummary {
     pub revision: Revision,
     /// The cluster format required to restore the backup.
     pub format: u32,
-    /// The log time at that revision. Deadlines use the same clock.
+    /// The log time at that revision, plus the outages that TTLs have counted. Deadlines use the same clock.
     pub time: LogTime,
+    pub(super) outages: Outages,
     /// Number of keys, including the Redis port's internal rows.
     pub keys: u64,
     /// Number of keys without those rows, so that a Redis collection counts as one.
@@ -96,7 +102,7 @@ pub struct BackupSummary {
 pub struct BackupLease {
     /// The TTL granted by each renewal.
     pub ttl: Duration,
-    /// The log time at which the lease expires.
+    /// When the lease expires, by the backup's [clock](BackupSummary::time).
     pub deadline: LogTime,
 }
 
@@ -116,7 +122,7 @@ pub struct BackupKey {
 pub enum BackupExpiry {
     /// The key never expires.
     Never,
-    /// The key expires at this log time.
+    /// The key expires at this time, by the backup's [clock](BackupSummary::time).
     At(LogTime),
     /// The key expires with the lease.
     Lease(LeaseId),
@@ -149,10 +155,27 @@ pub fn read_backup(
 }
 
 impl BackupSummary {
+    /// Returns what [`time`](BackupSummary::time) has become by `now`, since the TTLs of keys run on in a backup. They
+    /// stand still if it holds no wall time, as before cluster format 20.
+    pub fn time_at(&self, now: SystemTime) -> LogTime {
+        let now = i64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
+        let passed = self.outages.origin().map_or(0, |origin| now.saturating_sub(origin.latest).max(0));
+        self.time.max(LogTime::from_millis(passed.unsigned_abs()))
+    }
+
     fn empty(revision: Revision) -> BackupSummary {
         let time = LogTime::ZERO;
         let leases = BTreeMap::new();
-        BackupSummary { revision, format: 1, time, keys: 0, client_keys: 0, users: 0, leases }
+        BackupSummary {
+            revision,
+            format: 1,
+            time,
+            outages: Outages::default(),
+            keys: 0,
+            client_keys: 0,
+            users: 0,
+            leases,
+        }
     }
 
     /// Adds one frame's rows to the summary, and calls `visit` for each key.
@@ -168,9 +191,15 @@ impl BackupSummary {
                 Some(&users::USER) => self.users += 1,
                 Some(&leases::LEASE) => {
                     let (id, lease) = leases::parse(row, value)?;
-                    self.leases.insert(LeaseId(id), BackupLease { ttl: lease.ttl, deadline: lease.deadline });
+                    // The time row precedes the leases.
+                    let deadline = self.outages.key_time(lease.deadline);
+                    self.leases.insert(LeaseId(id), BackupLease { ttl: lease.ttl, deadline });
                 }
-                Some(&expiry::TIME) => self.time = expiry::decode_time(value)?,
+                Some(&expiry::TIME) => {
+                    let (time, outages) = expiry::decode_time(value)?;
+                    self.time = outages.key_time(time);
+                    self.outages = outages;
+                }
                 Some(&format::ROW) => self.format = format::decode(value)?.1,
                 _ => {}
             }

@@ -51,6 +51,9 @@ impl Estimate<'_> {
         entries().try_for_each(|entry| match entry.kind {
             EntryKind::Command => self.command(bare_command(&entry.data)),
             _ if entry.is_light_time() => self.light_time(entry.log_time()?),
+            // Any number of keys may have expired during an outage.
+            _ if self.machine.expiry.outages.is_interrupted() => None,
+            EntryKind::Noop if entry.data.is_empty() && self.machine.expiry.outages.origin().is_some() => None,
             _ => entry.log_time().map_or(Some(()), |time| self.time(time)),
         })
     }

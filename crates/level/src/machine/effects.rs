@@ -79,7 +79,7 @@ impl LevelMachine {
     fn is_expected(&self, found: Option<(ValueHead, &[u8])>, expected: &Expected) -> bool {
         let Some((head, value)) = found else { return expected.value.is_none() };
         let has_expiry = |expiry| match expiry {
-            Expiry::After(ttl) => head.expiry == KeyExpiry::At(self.expiry.deadline(ttl)),
+            Expiry::After(ttl) => head.expiry == KeyExpiry::At(self.expiry.key_deadline(ttl)),
             expiry => expiry == Expiry::from(head.expiry),
         };
         expected.value.is_some_and(|it| it == fingerprint(value)) && expected.expiry.is_none_or(has_expiry)

@@ -29,6 +29,7 @@ impl LevelMachine {
     /// Executes the command in the entry at `index`. Returns the encoded reply.
     pub(super) fn execute(&mut self, index: u64, entry: &Bytes) -> Result<Bytes> {
         self.meter.start(self.format >= V0_1_3);
+        self.end_outage();
         if let Some(reply) = self.execute_comparison(index, entry)? {
             return Ok(reply);
         }

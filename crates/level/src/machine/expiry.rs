@@ -2,7 +2,7 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | time | `t` | version byte, log time as of the last time entry |
+//! | time | `t` | version byte, log time as of the last time entry, and from format 20 on the [`Outages`] |
 //! | expiring key | `e`, deadline, key | version byte |
 //! | summary, from format 9 on | `x` | version byte, number of expiring keys, and during a backlog the cost of those added since the last time entry |
 //!
@@ -14,13 +14,15 @@
 //!
 //! From format 19 on, light time entries come between the others. They only expire keys, leases and pins, and
 //! leave a backlog to the others.
+//!
+//! The deadlines of keys are in [key time](super::outages), and those of leases in log time.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
-    ClusterFormat::{self, V0_1_2, V0_1_3},
-    Index, LogTime,
+    ClusterFormat::{self, V0_1_1, V0_1_2, V0_1_3, V0_2_0},
+    Entry, Index, LogTime, WallTime,
 };
 use coracle_storage::{KvStore, Page, Result, ScanRange, internal::simulator::limit};
 use tokio::time::Instant;
@@ -33,6 +35,7 @@ use super::{
     head::{EXPIRING, KeyExpiry, ValueHead},
     layout::{self, FIRST_SCAN_ROWS, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
+    outages::Outages,
     owners,
     transaction::{Changes, Fallible, Transaction},
     unknown_variant,
@@ -45,6 +48,8 @@ use crate::{
 
 /// Row kind for the log time.
 pub(super) const TIME: u8 = b't';
+/// Size of that row's value when it has a date.
+const TIME_ROW_BYTES: usize = 34;
 /// Row kind for the deadline index.
 pub(super) const EXPIRING_KEY: u8 = b'e';
 /// Row kind for the [`Summary`].
@@ -99,6 +104,7 @@ impl Summary {
 pub(super) struct Expiry {
     /// Log time as of the last time entry.
     time: LogTime,
+    pub(super) outages: Outages,
     /// Local time at which this replica applied the last time entry, or loaded the state.
     applied_at: Option<Instant>,
     /// The replica's estimate of the current log time, for reads only.
@@ -133,7 +139,17 @@ impl Expiry {
         self.time
     }
 
-    /// Returns the deadline for a TTL that starts at the current entry.
+    /// Returns the key time as of the last time entry.
+    pub(super) fn key_time(&self) -> LogTime {
+        self.outages.key_time(self.time)
+    }
+
+    /// Returns a key's deadline for a TTL that starts at the current entry.
+    pub(super) fn key_deadline(&self, ttl: Duration) -> LogTime {
+        self.outages.key_time(self.deadline(ttl))
+    }
+
+    /// Returns a lease's or pin's deadline for a TTL that starts at the current entry.
     pub(super) fn deadline(&self, ttl: Duration) -> LogTime {
         self.time.after(ttl.saturating_add(self.format.time_resolution()))
     }
@@ -145,9 +161,18 @@ impl Expiry {
         self.time.after(whole_steps(passed, self.format.time_resolution()))
     }
 
-    /// Returns a lower bound on the next key or lease expiry.
+    /// Like [`Expiry::probable_time`], in key time.
+    pub(super) fn probable_key_time(&self) -> LogTime {
+        self.outages.key_time(self.probable_time())
+    }
+
+    /// Returns a lower bound on the log time of the next key or lease expiry.
     pub(super) fn next_deadline(&self) -> Option<LogTime> {
-        self.next_key.iter().map(|(deadline, _)| *deadline).chain(self.leases.next_deadline()).min()
+        self.next_key
+            .iter()
+            .map(|(deadline, _)| self.outages.log_time(*deadline))
+            .chain(self.leases.next_deadline())
+            .min()
     }
 
     fn is_any_due(&self) -> bool {
@@ -159,9 +184,9 @@ impl Expiry {
         self.backlog.is_none() && self.next_deadline().is_some_and(|next| next <= time)
     }
 
-    /// Returns the time up to which keys have expired, if some of them may not be deleted yet.
+    /// Returns the key time up to which keys have expired, if some of them may not be deleted yet.
     pub(super) fn expired_at(&self) -> Option<LogTime> {
-        self.backlog.map(|_| self.time)
+        self.backlog.map(|_| self.key_time())
     }
 
     /// Returns whether the next time entry should follow at once. In a congested store, it would make all later
@@ -172,8 +197,9 @@ impl Expiry {
         self.backlog.is_some_and(|added| has_due_lease || added >= EXPIRED_STEP as u64 || !kv.is_congested())
     }
 
-    /// Returns the index range for keys that are due at `time`, or `None` if there are certainly none.
+    /// Returns the index range for keys that are due at log time `time`, or `None` if there are certainly none.
     pub(super) fn due_rows(&self, time: LogTime) -> Option<ScanRange> {
+        let time = self.outages.key_time(time);
         let (_, first) = self.next_key.as_ref().filter(|(deadline, _)| *deadline <= time)?;
         let end = numbered_key(EXPIRING_KEY, time.as_millis().saturating_add(1), &[]);
         Some(ScanRange { from: Bound::Included(first.clone()), to: Bound::Excluded(end), reverse: false })
@@ -188,7 +214,7 @@ impl Expiry {
     ) -> Fallible<KeyExpiry> {
         match expiry {
             crate::api::Expiry::Never => Ok(KeyExpiry::Never),
-            crate::api::Expiry::After(ttl) => Ok(KeyExpiry::At(self.deadline(ttl))),
+            crate::api::Expiry::After(ttl) => Ok(KeyExpiry::At(self.key_deadline(ttl))),
             crate::api::Expiry::Lease(lease) => match self.leases.live(lease.0, self.time) {
                 Some(_) => Ok(KeyExpiry::Lease(lease.0)),
                 None => Err(Error::LeaseExpired(lease).into()),
@@ -271,12 +297,13 @@ impl Expiry {
     /// Returns the index rows for due keys, until their cost uses up `room`. The caller deletes the keys.
     fn take_due_rows(&mut self, kv: &dyn KvStore, mut room: usize) -> Result<Vec<Bytes>> {
         let mut due = Vec::new();
-        let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= self.time) else { return Ok(due) };
+        let now = self.key_time();
+        let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= now) else { return Ok(due) };
         let rows = ScanRange { from: Bound::Included(first), ..layout::all(EXPIRING_KEY) };
         layout::visit(kv, rows, FIRST_SCAN_ROWS, |row, _| {
             let (deadline, key) = parse_numbered(row)?;
-            if deadline > self.time.as_millis() || room == 0 {
-                probes::EXPIRY_BACKLOG.reach_if(deadline <= self.time.as_millis());
+            if deadline > now.as_millis() || room == 0 {
+                probes::EXPIRY_BACKLOG.reach_if(deadline <= now.as_millis());
                 self.next_key = Some(position(row)?);
                 return Ok(false);
             }
@@ -319,7 +346,7 @@ impl Table for Expiry {
     const MIRRORED_KINDS: &[u8] = &[TIME, SUMMARY, leases::LEASE, leases::LEASE_OWNER];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
-        let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
+        let (time, outages) = kv.get(&[TIME])?.map(|value| decode_time(&value)).transpose()?.unwrap_or_default();
         let format = format::load(kv)?.0;
         let is_unlimited = format >= V0_1_2;
         let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
@@ -335,6 +362,7 @@ impl Table for Expiry {
         let first = layout::scan(kv, &layout::all(EXPIRING_KEY), 1, 1)?;
         *self = Expiry {
             time,
+            outages,
             applied_at: Some(Instant::now()),
             current: None,
             keys,
@@ -366,13 +394,15 @@ impl Table for Expiry {
     }
 
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
-        let time = (self.time > LogTime::ZERO).then(|| time_row(self.time));
+        let has_time = self.time > LogTime::ZERO || self.outages != Outages::default();
+        let time = has_time.then(|| time_row(self.time, self.outages));
         time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())
     }
 
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
-            [TIME] => decode_time(value).map(|_| true)?,
+            [TIME] if decode_time(value)?.1 == Outages::default() => true,
+            [TIME] => snapshot.since(V0_2_0, row, true)?,
             [SUMMARY] => snapshot.since(V0_1_2, row, Summary::decode(value).map(|_| true)?)?,
             // From format 9 on, a client may choose any ID.
             [leases::LEASE, ..] => leases::parse(row, value)?.0 <= snapshot.revision || snapshot.format >= V0_1_2,
@@ -412,13 +442,18 @@ fn position(row: &[u8]) -> Result<(LogTime, Bytes)> {
     Ok((LogTime::from_millis(parse_numbered(row)?.0), Bytes::copy_from_slice(row)))
 }
 
-pub(super) fn time_row(time: LogTime) -> (Bytes, Bytes) {
-    (Bytes::from_static(&[TIME]), numbered_key(VERSION, time.as_millis(), &[]))
+pub(super) fn time_row(time: LogTime, outages: Outages) -> (Bytes, Bytes) {
+    let mut value = Vec::with_capacity(TIME_ROW_BYTES);
+    value.put_u8(VERSION);
+    value.put_u64(time.as_millis());
+    outages.encode(&mut value);
+    (Bytes::from_static(&[TIME]), value.into())
 }
 
-pub(super) fn decode_time(value: &[u8]) -> Result<LogTime> {
-    let millis = after_version(&[TIME], value, 8)?.try_into().map(u64::from_be_bytes);
-    millis.map(LogTime::from_millis).map_err(|_| damaged(&[TIME], "trailing bytes after the time"))
+pub(super) fn decode_time(value: &[u8]) -> Result<(LogTime, Outages)> {
+    let mut rest = after_version(&[TIME], value, 8)?;
+    let time = LogTime::from_millis(rest.get_u64());
+    Ok((time, Outages::decode(rest).ok_or_else(|| damaged(&[TIME], "trailing bytes after the time"))?))
 }
 
 /// Returns the index row key for a key with this expiry.
@@ -443,9 +478,35 @@ pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
 }
 
 impl LevelMachine {
+    /// Applies a no-op entry, which is either a time entry or the first entry of a term.
+    pub(super) fn apply_noop(&mut self, index: u64, entry: &Entry) -> Result<()> {
+        // Older versions ignore the time, so it counts only where the format allows it.
+        match entry.log_time().filter(|_| self.format >= V0_1_1) {
+            Some(time) if entry.is_light_time() => return self.apply_light_time(index, time),
+            Some(time) => return self.apply_time(index, time, entry.wall_time().filter(|_| self.format >= V0_2_0)),
+            None if self.expiry.outages.interrupt() => self.write_outages(),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Prepares for a command. If no dated entry precedes it in its term, the outage before that term is not counted.
+    pub(super) fn end_outage(&mut self) {
+        if self.expiry.outages.is_interrupted() {
+            self.expiry.outages.forget_origin();
+            self.write_outages();
+        }
+    }
+
+    fn write_outages(&mut self) {
+        let (row, value) = time_row(self.expiry.time, self.expiry.outages);
+        self.batch.set_table(|| (row, Some(value)));
+    }
+
     /// Applies the time entry at `index`: deletes expired keys, leases and pins, and collects garbage and hidden rows.
-    pub(super) fn apply_time(&mut self, index: u64, time: LogTime) -> Result<()> {
+    fn apply_time(&mut self, index: u64, time: LogTime, wall: Option<WallTime>) -> Result<()> {
         let time = self.advance_time(time);
+        self.expiry.outages.advance(time, wall);
         let is_any_due = self.expiry.is_any_due();
         if is_any_due || self.is_counting() || !self.garbage.is_empty() || !self.past.hidden.is_empty() {
             // The expiry index is read from the store, so all earlier entries must be written first.
@@ -470,7 +531,7 @@ impl LevelMachine {
     }
 
     /// Applies the light time entry at `index`.
-    pub(super) fn apply_light_time(&mut self, index: u64, time: LogTime) -> Result<()> {
+    fn apply_light_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         let time = self.advance_time(time);
         let has_work = self.expiry.has_light_work(time);
         if has_work {
@@ -545,7 +606,7 @@ impl LevelMachine {
         if !self.batch.keeps_tables() {
             return Ok(());
         }
-        let (row, value) = time_row(time);
+        let (row, value) = time_row(time, self.expiry.outages);
         let mut make = |_: Option<&[u8]>, out: &mut Vec<u8>| {
             out.extend_from_slice(&value);
             true

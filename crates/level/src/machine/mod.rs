@@ -2,6 +2,7 @@
 //!
 //! A node runs [`LevelMachine`] for you. Use this module to assemble a node from parts, or to read backups.
 
+mod awaited;
 pub(crate) mod backup;
 mod backup_writer;
 mod capped_store;
@@ -27,6 +28,7 @@ mod layout;
 mod leases;
 mod long_read;
 pub(crate) mod memory;
+mod outages;
 mod owners;
 mod past;
 mod prefetch;
@@ -56,24 +58,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::{
-    ClusterFormat::{self, V0_1_0, V0_1_1},
+    ClusterFormat::{self, V0_1_0},
     EntryBatch, EntryKind, Index, LogTime,
 };
 use coracle_storage::{
-    Applied, Capabilities, FlushJob, KvStore, Prefetch, Queried, Rebuild, Result, SnapshotReader, SnapshotReceiver,
-    SnapshotSource, StateMachine, StorageError,
+    Applied, Capabilities, ExpiringKeys, FlushJob, KvStore, Prefetch, Queried, Rebuild, Result, SnapshotReader,
+    SnapshotReceiver, SnapshotSource, StateMachine, StorageError,
 };
 use coracle_tables::batch;
 pub use coracle_tables::comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
 
-pub use self::{
-    backup::{BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupSummary, read_backup},
-    backup_writer::BackupWriter,
-    past::changes::ChangeFeed,
-    size::DataSize,
-    user_feed::UserFeed,
-};
 use self::{
+    awaited::Awaited,
     batch::Batch,
     collections::{garbage::Garbage, key_counts::KeyCounts},
     comparison::Comparisons,
@@ -86,6 +82,13 @@ use self::{
     sessions::Sessions,
     size::{Size, SizeFeed},
     users::Users,
+};
+pub use self::{
+    backup::{BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupSummary, read_backup},
+    backup_writer::BackupWriter,
+    past::changes::ChangeFeed,
+    size::DataSize,
+    user_feed::UserFeed,
 };
 use crate::{
     api::{Limits, UserId},
@@ -144,6 +147,7 @@ pub struct LevelMachine {
     /// The bytes that the current entry has read.
     meter: Meter,
     size_feed: SizeFeed,
+    awaited: Arc<Awaited>,
     procedures: ProcedurePublisher,
     backups: BackupFeed,
     health: rebuild::Health,
@@ -200,6 +204,7 @@ impl LevelMachine {
             author: UserId::ANYONE,
             meter: Meter::default(),
             size_feed: SizeFeed::default(),
+            awaited: Arc::new(Awaited::new(past.changes.feed())),
             procedures: ProcedurePublisher::new(&kv, past.pins.clone(), users.feed()),
             users,
             backups: BackupFeed::default(),
@@ -343,12 +348,7 @@ impl StateMachine for LevelMachine {
                 match entry.kind {
                     EntryKind::Command => replies.push(self.execute(index.0, &entry.data)?),
                     EntryKind::Membership => self.apply_membership(index, &entry.data)?,
-                    // Older versions ignore the time, so it counts only where the format allows it.
-                    EntryKind::Noop => match entry.log_time().filter(|_| self.format >= V0_1_1) {
-                        Some(time) if entry.is_light_time() => self.apply_light_time(index.0, time)?,
-                        Some(time) => self.apply_time(index.0, time)?,
-                        None => {}
-                    },
+                    EntryKind::Noop => self.apply_noop(index.0, entry)?,
                 }
                 self.applied = index;
                 self.past.changes.end_entry((entry_batch.last().0 - index.0) as usize);
@@ -368,6 +368,7 @@ impl StateMachine for LevelMachine {
         // A watch checks the users before it returns changes.
         self.publish_users()?;
         self.publish_size();
+        self.awaited.update(&self.expiry);
         self.publish_for_procedures();
         self.past.publish(self.applied.0);
         self.publish_if_rebuilt();
@@ -473,7 +474,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with(self.disposal())
+        Capabilities::default().with(self.disposal()).with::<dyn ExpiringKeys>(self.awaited.clone())
     }
 
     fn kind(&self) -> coracle_storage::MachineKind {

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{
     ClusterFormat::{V0_1_2, V0_1_3, V0_1_4, V0_2_0},
-    LogTime,
+    LogTime, WallTime,
 };
 use coracle_storage::{KvStore, ScanRange, StorageError};
 use parking_lot::Mutex;
@@ -67,12 +67,14 @@ struct Totals {
     generation: u64,
     /// The last entry in the store.
     applied: Revision,
-    /// Log time as of the last time entry.
+    /// [Key time](super::outages) as of the last time entry.
     time: LogTime,
+    /// The wall time at which key time was zero.
+    origin: Option<WallTime>,
     /// See [`View::expired_at`].
     expired_at: Option<LogTime>,
     hidden: Clears,
-    /// The latest known log time, and the local time at which it was read.
+    /// The latest known key time, and the local time at which it was read.
     reading: (LogTime, Instant),
     /// Key counts by space, if `is_counted`.
     key_counts: Vec<KeyCount>,
@@ -198,6 +200,10 @@ impl StateReader for ProcedureFeed {
         time.since(LogTime::ZERO) + whole_steps(reading.since(time) + read_at.elapsed(), self.time_resolution())
     }
 
+    fn unix_start(&self) -> Option<(i64, i64)> {
+        self.totals.lock().origin.map(|origin| (origin.earliest, origin.latest))
+    }
+
     fn time_resolution(&self) -> Duration {
         if self.is_v0_1_4.load(Ordering::Acquire) { V0_1_4 } else { V0_1_3 }.time_resolution()
     }
@@ -243,6 +249,7 @@ impl ProcedurePublisher {
             generation: 0,
             applied: Revision(0),
             time: LogTime::ZERO,
+            origin: None,
             expired_at: None,
             hidden: Clears::default(),
             reading: (LogTime::ZERO, Instant::now()),
@@ -299,12 +306,14 @@ impl LevelMachine {
     /// the state is hidden, so a reader that has seen a row from these entries also sees their totals.
     pub(super) fn publish_totals(&self) {
         let mut totals = self.procedures.feed.totals.lock();
-        let time = self.expiry.time();
+        let outages = self.expiry.outages;
+        let time = self.expiry.key_time();
         let counts = self.exact_key_counts();
         // A new leader's clock may resume from an earlier reading, so even an unchanged one is published again.
         if totals.time != time || self.expiry.current.is_some() {
-            totals.reading = (self.expiry.current.unwrap_or(time), Instant::now());
+            totals.reading = (self.expiry.current.map_or(time, |current| outages.key_time(current)), Instant::now());
         }
+        totals.origin = outages.origin();
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
         (totals.generation, totals.applied) = (totals.generation + 1, Revision(self.applied.0));
         totals.rooms = [Margin::None, Margin::Half, Margin::Full].map(|margin| self.size.room(margin));
@@ -316,7 +325,7 @@ impl LevelMachine {
     /// Publishes the replica's log clock reading, if it has one.
     pub(super) fn publish_current_time(&self) {
         if let Some(time) = self.expiry.current {
-            self.procedures.feed.totals.lock().reading = (time, Instant::now());
+            self.procedures.feed.totals.lock().reading = (self.expiry.outages.key_time(time), Instant::now());
         }
     }
 

@@ -171,10 +171,10 @@ impl LevelMachine {
                 )
             }
             ReadRequest::TimesToLive(keys) => {
-                ReadResponse::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_time())?)
+                ReadResponse::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_key_time())?)
             }
             ReadRequest::Deadlines(keys) => ReadResponse::Deadlines {
-                now: self.expiry.probable_time().since(LogTime::ZERO),
+                now: self.expiry.probable_key_time().since(LogTime::ZERO),
                 keys: self.times_to_live(at, &keys, LogTime::ZERO)?,
             },
             ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease, cap)?),
@@ -190,7 +190,7 @@ impl LevelMachine {
         Ok(Queried::Answer(command::encode_found(&Ok(Versioned { value, revision }))))
     }
 
-    /// Returns the time from `since` until each key expires.
+    /// Returns the time from the key time `since` until each key expires.
     fn times_to_live(
         &self,
         at: Option<Revision>,
@@ -202,9 +202,12 @@ impl LevelMachine {
             KeyExpiry::Never => None,
             KeyExpiry::At(deadline) => Some(deadline),
             // At an earlier revision, a key may reference a lease that has since expired.
-            KeyExpiry::Lease(id) => {
-                Some(self.expiry.leases.live(id, LogTime::ZERO).map_or(LogTime::ZERO, |lease| lease.deadline))
-            }
+            KeyExpiry::Lease(id) => Some(
+                self.expiry
+                    .leases
+                    .live(id, LogTime::ZERO)
+                    .map_or(LogTime::ZERO, |lease| self.expiry.outages.key_time(lease.deadline)),
+            ),
         };
         let view = self.view(at);
         let remaining = |key: &Bytes| {

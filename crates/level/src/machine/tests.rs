@@ -10,6 +10,7 @@ mod long_reads;
 mod mass_expiry;
 mod model;
 mod order;
+mod outages;
 mod owners;
 mod procedures;
 mod rebuild;

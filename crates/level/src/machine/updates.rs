@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_core::ClusterFormat::{V0_1_2, V0_1_4};
+use coracle_core::ClusterFormat::{V0_1_2, V0_1_4, V0_2_0};
 use coracle_storage::Result;
 use coracle_tables::encoding::MESSAGE_BYTES_MAX;
 
@@ -117,7 +117,11 @@ impl Checked {
 impl LevelMachine {
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn update(&mut self, index: u64, update: &WriteRequest) -> Fallible<WriteResponse> {
-        Limits::CEILING.check_update(update)?;
+        if self.format >= V0_2_0 {
+            Limits::CEILING.check_update(update)?;
+        } else {
+            Limits::CEILING.check_update_within(update, crate::api::limits::LEASE_TTL_MAX)?;
+        }
         self.check_owners(update)?;
         Ok(match update {
             WriteRequest::Transaction(transaction) => {

@@ -6,7 +6,7 @@ use coracle_storage::StorageError;
 use crate::handle::Node;
 
 /// The features that each cluster format enables, as operators know them.
-const FEATURES: [(ClusterFormat, &[&str]); 4] = [
+const FEATURES: [(ClusterFormat, &[&str]); 5] = [
     (ClusterFormat::V0_1_1, &["transactions", "expiry", "leases", "watches", "users"]),
     (ClusterFormat::V0_1_2, &["MVCC history", "quotas", "Lua scripts", "replica comparisons", "page checksums"]),
     (ClusterFormat::V0_1_3, &["checked typed commands", "unlimited range deletes", "packed Redis collections"]),
@@ -20,6 +20,7 @@ const FEATURES: [(ClusterFormat, &[&str]); 4] = [
             "the key-value store beside a typed state machine",
         ],
     ),
+    (ClusterFormat::V0_2_0, &["TTLs that count outages", "TTLs above ten years outside the Redis port"]),
 ];
 
 /// A node's view of its cluster's upgrade. Returned by [`Node::upgrade_status`].

@@ -183,10 +183,11 @@ fn set(mut args: Arguments<'_>, context: &Context<'_>) -> Option<Write> {
     Some(if conditions.is_empty() { Write::plain(put, reply) } else { Write::transaction(conditions, put, reply) })
 }
 
-/// Parses a positive TTL that is far from overflowing a Unix time.
+/// Parses a positive TTL that the store accepts as a duration.
 fn time_to_live(args: &mut Arguments<'_>, unit: Unit) -> Option<Expiry> {
-    let millis = unit.millis(args.integer().ok()?).filter(|millis| (1..i64::MAX / 2).contains(millis))?;
-    Some(data::after(Duration::from_millis(millis.unsigned_abs())))
+    let millis = unit.millis(args.integer().ok()?).filter(|millis| *millis > 0)?;
+    let ttl = Duration::from_millis(millis.unsigned_abs());
+    (ttl <= data::RELATIVE_TTL_MAX).then_some(Expiry::After(ttl))
 }
 
 /// Returns the store key and the amount for `INCR` and its variants.

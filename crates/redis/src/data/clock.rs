@@ -1,4 +1,7 @@
 //! Conversions between Unix time and log time, which alone decides that a deadline has passed (C27).
+//!
+//! For keys and fields, log time includes outages (C41). The conversions use this node's clock, which is the most
+//! precise one at hand, unless the cluster's wall clock contradicts it.
 
 use std::{
     sync::atomic::{AtomicI64, Ordering},
@@ -6,16 +9,16 @@ use std::{
 };
 
 use coracle_kv::{
-    Error, Expiry, ReadAt,
+    Error, ReadAt,
     procedure::StateReader,
     store::{Kv, ReadRequest, ReadResponse, WriteRequest},
 };
 use parking_lot::Mutex;
 
-/// The longest TTL that the store permits.
-pub(crate) const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// The longest TTL that every cluster format accepts as a duration. A longer one is sent as a deadline.
+pub(crate) const RELATIVE_TTL_MAX: Duration = coracle_kv::internal::LEASE_TTL_MAX;
 /// Drift between the two clocks, in milliseconds, above which their offset is measured again.
-const DRIFT_MILLIS_MAX: u64 = 500;
+const DRIFT_MILLIS_MAX: i64 = 500;
 /// Bounds on the resolution of log time, for a store in another process, whose cluster format is unknown.
 pub(super) const RESOLUTION_MIN: Duration = Duration::from_millis(5);
 const RESOLUTION_MAX: Duration = Duration::from_millis(100);
@@ -44,7 +47,10 @@ impl ClockReading {
     }
 }
 
-/// The offset between this node's Unix time and log time.
+/// See [`StateReader::unix_start`].
+pub(crate) type AgreedStart = Option<(i64, i64)>;
+
+/// The offset between Unix time and log time.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
     /// Unix time at which log time was zero, in milliseconds.
@@ -57,14 +63,18 @@ impl Clock {
     /// Returns the Unix time for the log's current time, in milliseconds.
     ///
     /// A deadline keeps its Unix time as long as the clock offset is stable, even though log time advances in steps.
-    pub(crate) fn unix_millis(&self, log_time: Duration) -> i64 {
-        self.log_start(log_time).saturating_add(millis(log_time))
+    pub(crate) fn unix_millis(&self, log_time: Duration, agreed: AgreedStart) -> i64 {
+        self.log_start(log_time, agreed).saturating_add(millis(log_time))
     }
 
-    fn log_start(&self, log_time: Duration) -> i64 {
-        let start = unix_millis().saturating_sub(millis(log_time));
+    fn log_start(&self, log_time: Duration, agreed: AgreedStart) -> i64 {
+        let own = unix_millis().saturating_sub(millis(log_time));
+        let is_wrong = |&(earliest, latest): &(i64, i64)| {
+            own.saturating_add(DRIFT_MILLIS_MAX) < earliest || own.saturating_sub(DRIFT_MILLIS_MAX) > latest
+        };
+        let start = agreed.filter(is_wrong).map_or(own, |(earliest, _)| earliest);
         let known = self.log_start.load(Ordering::Relaxed);
-        if known.abs_diff(start) <= DRIFT_MILLIS_MAX {
+        if known.abs_diff(start) <= DRIFT_MILLIS_MAX.unsigned_abs() {
             return known;
         }
         self.log_start.store(start, Ordering::Relaxed);
@@ -72,10 +82,15 @@ impl Clock {
     }
 
     /// Returns a Unix time for the log's start such that no deadline expires early, however far the replica lags.
-    pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<ClockReading>) -> i64 {
-        let start = self.log_start(log_time);
+    pub(super) fn safe_log_start(&self, log_time: Duration, reading: Option<ClockReading>, agreed: AgreedStart) -> i64 {
+        let start = self.log_start(log_time, agreed);
         let Some(ClockReading { log_time, resolution, unix_millis: (before, after) }) = reading else { return start };
         let [earliest, latest] = [before, after].map(|unix| unix.saturating_sub(millis(log_time)));
+        let (earliest, latest) = match agreed {
+            Some(agreed) if latest.saturating_add(DRIFT_MILLIS_MAX) < agreed.0 => agreed,
+            Some((_, limit)) => (earliest.min(limit), latest.min(limit)),
+            None => (earliest, latest),
+        };
         // A slow reading is less precise than a fast one, and must not shift existing deadlines' Unix times.
         let mut confirmed = self.confirmed.lock();
         if *confirmed == (start, resolution) && start <= latest.saturating_add(millis(resolution)) {
@@ -97,7 +112,39 @@ pub(crate) fn unix_millis() -> i64 {
     millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Returns the expiry for a TTL, capped at [`TTL_MAX`].
-pub(crate) fn after(ttl: Duration) -> Expiry {
-    Expiry::After(ttl.min(TTL_MAX))
+/// Returns whether a Unix time in milliseconds has passed, both on this node's clock and on the cluster's.
+pub(super) fn has_passed(end: i64, log_time: Duration, agreed: AgreedStart) -> bool {
+    let agreed_now = agreed.map(|(_, latest)| latest.saturating_add(millis(log_time)).saturating_add(DRIFT_MILLIS_MAX));
+    end <= unix_millis() && agreed_now.is_none_or(|now| end <= now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: i64 = 3_600_000;
+    const LOG_TIME: Duration = Duration::from_secs(100);
+
+    /// Returns the log's start according to a cluster whose clock is `ahead` of this node's.
+    fn agreed(ahead: i64) -> (i64, i64) {
+        let start = unix_millis() - millis(LOG_TIME) + ahead;
+        (start - 3, start + 3)
+    }
+
+    #[test]
+    fn c41_wrong_local_clock_does_not_move_unix_deadlines() {
+        for ahead in [HOUR, -HOUR] {
+            let (clock, agreed, now) = (Clock::default(), agreed(ahead), unix_millis());
+            let reading = ClockReading { log_time: LOG_TIME, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
+            assert_eq!(clock.safe_log_start(LOG_TIME, Some(reading), Some(agreed)), agreed.0);
+            assert_eq!(clock.unix_millis(LOG_TIME, Some(agreed)), agreed.0 + millis(LOG_TIME));
+        }
+    }
+
+    #[test]
+    fn c41_unix_time_has_passed_only_if_the_cluster_agrees() {
+        let end = unix_millis() - HOUR / 2;
+        assert!(has_passed(end, LOG_TIME, None) && has_passed(end, LOG_TIME, Some(agreed(0))));
+        assert!(!has_passed(end, LOG_TIME, Some(agreed(-HOUR))));
+    }
 }

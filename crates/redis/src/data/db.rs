@@ -384,7 +384,7 @@ impl<'a> Db<'a> {
 
     /// Returns the Unix time of [`Db::probable_time`], in milliseconds. Add a TTL to it for a stable deadline.
     pub(crate) fn probable_unix_millis(&self) -> Result<i64> {
-        Ok(self.settings.clock.unix_millis(self.probable_time()?))
+        Ok(self.settings.clock.unix_millis(self.probable_time()?, self.settings.source.unix_start()))
     }
 
     /// Reads a row by its store key, without a permission check. The procedure commits only if it is unchanged.

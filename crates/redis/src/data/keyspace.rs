@@ -11,6 +11,7 @@ use coracle_kv::{
 
 use super::{
     Block, ClockReading, Collection, Db, Failure, Head, Kind, Result, Rows, Scan,
+    clock::{self, RELATIVE_TTL_MAX},
     keys::{self, RESERVED},
     rows::Proof,
 };
@@ -150,10 +151,22 @@ impl Db<'_> {
         Ok((now + self.expiry_delay(reading)).saturating_add(ttl))
     }
 
+    /// Returns the expiry for a TTL that starts now.
+    pub(crate) fn expiry_after(&self, ttl: Duration) -> Result<Expiry> {
+        Ok(if ttl <= RELATIVE_TTL_MAX { Expiry::After(ttl) } else { Expiry::At(self.deadline_after(ttl)?) })
+    }
+
+    /// Returns whether a Unix time in milliseconds has passed.
+    pub(crate) fn has_passed(&self, end: i64) -> Result<bool> {
+        let agreed = self.settings.source.unix_start();
+        let log_time = if agreed.is_some() { self.probable_time()? } else { Duration::ZERO };
+        Ok(clock::has_passed(end, log_time, agreed))
+    }
+
     /// Returns the deadline in log time for a Unix time in milliseconds.
     pub(crate) fn deadline_at(&self, end: i64) -> Result<Duration> {
         let (now, reading) = self.current_time()?;
-        let start = self.settings.clock.safe_log_start(now, reading);
+        let start = self.settings.clock.safe_log_start(now, reading, self.settings.source.unix_start());
         Ok(Duration::from_millis(end.saturating_sub(start).max(0).unsigned_abs()) + self.expiry_delay(reading))
     }
 

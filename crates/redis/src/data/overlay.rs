@@ -185,6 +185,10 @@ impl Source for Layered<'_> {
     fn time_resolution(&self) -> Duration {
         self.below.time_resolution()
     }
+
+    fn unix_start(&self) -> super::clock::AgreedStart {
+        self.below.unix_start()
+    }
 }
 
 #[cfg(test)]

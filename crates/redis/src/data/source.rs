@@ -9,7 +9,7 @@ use coracle_kv::{
     store::{Kv, ReadRequest, ReadResponse, ScanPage, ScanSpec},
 };
 
-use super::clock::RESOLUTION_MIN;
+use super::clock::{AgreedStart, RESOLUTION_MIN};
 use crate::blocker::Blocker;
 
 /// Synchronous reads of the store's rows.
@@ -41,6 +41,11 @@ pub(crate) trait Source {
     fn time_resolution(&self) -> Duration {
         RESOLUTION_MIN
     }
+
+    /// Returns [`StateReader::unix_start`], which only a replica in this process knows.
+    fn unix_start(&self) -> AgreedStart {
+        None
+    }
 }
 
 /// Reads through the asynchronous store API, and so blocks the thread.
@@ -48,7 +53,7 @@ pub(crate) struct RemoteSource<'a> {
     pub(crate) kv: &'a dyn Kv,
     pub(crate) at: ReadAt,
     pub(crate) blocker: &'a Blocker,
-    /// The replica in this process, if there is one. It only tells the time resolution.
+    /// The replica in this process, if there is one. It only tells about the clocks.
     pub(crate) state: Option<&'a dyn StateReader>,
 }
 
@@ -93,6 +98,10 @@ impl Source for RemoteSource<'_> {
     fn time_resolution(&self) -> Duration {
         self.state.map_or(RESOLUTION_MIN, StateReader::time_resolution)
     }
+
+    fn unix_start(&self) -> AgreedStart {
+        self.state?.unix_start()
+    }
 }
 
 /// Reads the replica in this process directly.
@@ -133,5 +142,9 @@ impl Source for LocalSource<'_> {
 
     fn time_resolution(&self) -> Duration {
         self.state.time_resolution()
+    }
+
+    fn unix_start(&self) -> AgreedStart {
+        self.state.unix_start()
     }
 }

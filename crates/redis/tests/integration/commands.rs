@@ -193,6 +193,28 @@ async fn renamed_key_keeps_its_time_to_live() {
 }
 
 #[tokio::test]
+async fn ttl_above_ten_years_is_kept() {
+    let mut client = new_client().await;
+    let seconds = 70 * 365 * 86_400;
+    let end = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + seconds;
+    for request in [
+        format!("SET a 1 EX {seconds}"),
+        format!("SET a 1 EXAT {end}"),
+        format!("SETEX a {seconds} 1"),
+        format!("EXPIRE a {seconds}"),
+        format!("GETEX a EXAT {end}"),
+    ] {
+        client.ask("SET a 1").await;
+        client.ask(&request).await;
+        let ttl: u64 = client.ask("TTL a").await.trim_start_matches(':').parse().unwrap();
+        assert!(ttl.abs_diff(seconds) < 600, "{request}: {ttl}");
+    }
+    assert_eq!(client.ask(&format!("PEXPIREAT a {}", i64::MAX)).await, ":1");
+    let end: i64 = client.ask("PEXPIRETIME a").await.trim_start_matches(':').parse().unwrap();
+    assert!(end > i64::MAX - 600_000, "{end}");
+}
+
+#[tokio::test]
 async fn end_of_a_key_stays_the_same() {
     let mut client = new_client().await;
     let end = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() + 100_000;

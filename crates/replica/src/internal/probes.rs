@@ -38,9 +38,15 @@ coracle_storage::internal::simulator::declare_probes! {
     FORWARD_RETURNED: Mark;
     /// A read loses its leader before it is confirmed, and waits for the next one.
     READ_RETURNED: Mark;
+    /// A new leader serves without counting an outage, because no quorum agrees on the time of day.
+    CLOCKS_DISAGREE: Mark;
 
     /// The core's bug of this name: a follower ignores the answer to a read request that it has repeated.
     LATE_READ_ANSWER_IGNORED: Bug;
     /// The core's bug of this name: a leader sends entries again after a fixed time.
     RESEND_ON_TIMEOUT: Bug;
+    /// A leader takes its own system clock for the wall time.
+    LEADER_CLOCK_TRUSTED: Bug;
+    /// A new leader serves requests before it has counted the outage.
+    OUTAGE_COUNTED_LATE: Bug;
 }

@@ -37,6 +37,7 @@ impl Replica {
             && self.raft.switch_format(self.now, format)
         {
             self.core_idle = None;
+            self.agree_on_wall_time();
         }
     }
 

@@ -17,7 +17,7 @@ const IDLE_READING_INTERVAL: Duration = Duration::from_millis(500);
 /// This replica's knowledge of the log time.
 #[derive(Debug, Default)]
 pub(super) struct LogTimes {
-    state: StateTime,
+    pub(super) state: StateTime,
     leading: Leading,
     /// Latest reading of any leader's clock, and when it arrived.
     reading: Option<(ClockReading, Time)>,
@@ -37,6 +37,8 @@ struct Leading {
     /// Index of this leader's last time entry, unless that is a light one in front of commands. Until it is applied,
     /// the state's next deadline is outdated.
     last_entry: Index,
+    /// Index of this leader's last time entry of any kind.
+    newest_entry: Index,
     /// Earliest time for another attempt after the core could not append an entry.
     retry_at: Time,
     /// When to send the next reading.
@@ -69,6 +71,11 @@ impl LogTimes {
     /// Records that the state may contain commands of `term`.
     pub(super) fn note_commands(&mut self, term: Term) {
         self.command_term = self.command_term.max(term);
+    }
+
+    /// Returns the index of this leader's last time entry, or zero.
+    pub(super) fn last_time_entry(&self) -> Index {
+        self.leading.newest_entry
     }
 
     /// Stops the clock when the term or the leader changes.
@@ -159,9 +166,10 @@ impl Replica {
     }
 
     /// Returns whether a new leader's commands have to wait for its clock. They would otherwise void the time that it
-    /// has inherited.
+    /// has inherited, or the date from which the outage counts.
     pub(super) fn awaits_log_clock(&self) -> bool {
-        self.times.leading.clock.is_none() && self.times.state.time().is_some_and(|time| time < self.times.inherited())
+        let is_behind = || self.times.state.time().is_some_and(|time| time < self.times.inherited());
+        self.is_resuming() || (self.times.leading.clock.is_none() && is_behind())
     }
 
     /// Writes the time in front of commands if the last one in the log is too old for them.
@@ -225,8 +233,8 @@ impl Replica {
         let clock = self.running_clock().filter(|_| self.applying.applied.applied >= last_entry)?;
         let deadline = self.times.state.deadline()?;
         // Only one is in flight, so that time entries cannot pile up in front of commands.
-        let resolution = self.raft.time_resolution();
-        let due_at = if self.times.state.is_overdue() { clock.next_tick() } else { clock.due_at(deadline, resolution) };
+        let is_urgent = self.times.state.is_overdue() || self.is_date_outdated();
+        let due_at = if is_urgent { clock.next_tick() } else { clock.due_at(deadline, self.expiry_resolution()) };
         Some(due_at.max(retry_at))
     }
 
@@ -239,7 +247,7 @@ impl Replica {
     }
 
     /// Returns the clock, unless this node has stepped down since the last poll.
-    fn running_clock(&self) -> Option<LogClock> {
+    pub(super) fn running_clock(&self) -> Option<LogClock> {
         self.times.leading.clock.filter(|_| self.raft.is_leader())
     }
 
@@ -277,7 +285,8 @@ impl Replica {
 
     /// Writes the time unless the last one in the log is recent.
     pub(super) fn refresh_time(&mut self) {
-        if self.times.leading.clock.is_some_and(|clock| clock.is_outdated(self.now, self.raft.time_resolution())) {
+        let is_outdated = |clock: LogClock| clock.is_outdated(self.now, self.raft.time_resolution());
+        if self.times.leading.clock.is_some_and(is_outdated) || self.is_date_outdated() {
             self.write_time(self.may_be_light());
         }
     }
@@ -286,16 +295,23 @@ impl Replica {
     fn may_be_light(&self) -> bool {
         self.raft.time_resolution() < TIME_RESOLUTION
             && self.times.leading.clock.is_some_and(|clock| self.now < clock.full_entry_at())
+            && !self.is_date_outdated()
     }
 
-    fn write_time(&mut self, is_light: bool) -> Option<Index> {
+    pub(super) fn write_time(&mut self, is_light: bool) -> Option<Index> {
+        let wall_time = self.wall_time();
         let clock = self.times.leading.clock.as_mut()?;
         let time = clock.read(self.now);
-        let index =
-            if is_light { self.raft.append_light_time(self.now, time) } else { self.raft.append_time(self.now, time) }?;
+        let index = match wall_time {
+            _ if is_light => self.raft.append_light_time(self.now, time),
+            Some(wall_time) => self.raft.append_dated_time(self.now, time, wall_time),
+            None => self.raft.append_time(self.now, time),
+        }?;
         clock.wrote(time, is_light);
+        self.times.leading.newest_entry = index;
         if !is_light {
             self.times.leading.last_entry = index;
+            self.note_full_time_entry();
         }
         self.core_idle = None;
         Some(index)

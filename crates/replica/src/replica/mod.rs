@@ -20,6 +20,8 @@
 //! | `change.rs` | Requests of operators: membership changes, and snapshots |
 //! | `format.rs` | Upgrade of the group to a later cluster format |
 //! | `log_time.rs` | Time entries and clock readings |
+//! | `prompt_expiry.rs` | How often deadlines cause time entries |
+//! | `wall_time.rs` | The voters' agreement on the time of day |
 //! | `hibernation.rs` | Idle groups, and leader priorities |
 //! | `time.rs` | Timers |
 //!
@@ -36,6 +38,7 @@ mod hibernation;
 mod hold;
 mod log_time;
 mod pinned;
+mod prompt_expiry;
 mod proposals;
 mod reads;
 mod rebuild;
@@ -47,6 +50,7 @@ mod shrink;
 #[cfg(test)]
 mod tests;
 mod time;
+mod wall_time;
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -109,6 +113,8 @@ pub struct Replica {
     receiving: Receiving,
     formats: Formats,
     times: LogTimes,
+    observers: prompt_expiry::Observers,
+    wall: wall_time::WallTimes,
     reserve: reserve::Reserve,
     rebuilding: Rebuilding,
     scrub: Scrub,
@@ -179,6 +185,8 @@ impl Replica {
             receiving: Receiving::default(),
             formats: Formats::new(options.format_target()),
             times,
+            observers: prompt_expiry::Observers::default(),
+            wall: wall_time::WallTimes::default(),
             reserve: reserve::Reserve::default(),
             rebuilding: Rebuilding::default(),
             scrub: Scrub::default(),
@@ -309,7 +317,15 @@ impl Replica {
         self.forwarding.on_message_from(from, term);
         if let Some(side) = SideMessage::from_body(&message.body) {
             match side {
-                SideMessage::ClockReading(reading) => self.on_clock_reading(term, reading),
+                SideMessage::ClockReading(reading) => {
+                    self.on_clock_reading(term, reading);
+                    self.report_watchers(from, term);
+                }
+                SideMessage::AwaitingExpiry => return self.note_watcher(),
+                SideMessage::WallTimeRequest(request) => return self.on_wall_time_request(from, request),
+                SideMessage::WallTimeResponse { request, unix_millis } => {
+                    return self.on_wall_time_response(from, request, unix_millis);
+                }
                 SideMessage::TimeRequest => self.refresh_time(),
                 SideMessage::DiskReport { free, applied } => self.on_disk_report(from, term, free, applied),
                 SideMessage::Signal(_) => {}
@@ -332,6 +348,10 @@ impl Replica {
             Body::InstallSnapshotResponse { content, offset, done } => {
                 self.step_core(with_body(Body::InstallSnapshotResponse { content, offset, done }));
                 self.on_snapshot_response(from, term, content, offset, done);
+            }
+            body @ Body::ReadIndex { .. } => {
+                self.note_reader();
+                self.step_core(with_body(body));
             }
             body => self.step_core(with_body(body)),
         }
@@ -388,6 +408,7 @@ impl Replica {
         self.detect_leader_change();
         self.advance_rebuild();
         self.start_log_clock();
+        self.resume_after_outage();
         self.consider_format();
         self.consider_room_report();
         self.dispatch_commands();
@@ -405,6 +426,8 @@ impl Replica {
         self.leadership = leadership;
         self.term_start = self.raft.last_index();
         self.times.note_leader_change(self.now);
+        self.observers = prompt_expiry::Observers::default();
+        self.restart_wall_clock();
         self.reset_rooms();
         self.abort_outdated_forwards();
         self.reads.retry_now();

@@ -114,6 +114,7 @@ impl Replica {
         if self.reads.waiting.is_empty() || self.reads.retry_at.is_some() || self.leadership.leader.is_none() {
             return;
         }
+        self.note_reader();
         let mut first = ReadId(self.reads.in_core.next());
         let mut count = 0;
         let mut is_lease = false;

@@ -17,6 +17,8 @@ impl Replica {
         self.retry_snapshot();
         self.on_shrink_timer();
         self.on_log_timers();
+        self.ask_for_wall_time();
+        self.release_reads();
         self.advance_scrub();
         self.check_rebuild();
     }
@@ -39,6 +41,8 @@ impl Replica {
             self.compaction.next_retry(),
             self.compaction.shrink_at,
             self.next_log_timer(),
+            self.next_wall_timer(),
+            self.next_release(),
             self.rebuild_deadline(),
             self.scrub_deadline(),
         ]

@@ -52,7 +52,7 @@ pub(crate) struct PutArgs {
 #[derive(Debug, Args)]
 pub(crate) struct PutOptions {
     /// Expire the key after this long, such as 30s, 12h or 7d
-    #[arg(long, value_name = "DURATION", value_parser = parse::ttl, conflicts_with = "lease")]
+    #[arg(long, value_name = "DURATION", value_parser = parse::key_ttl, conflicts_with = "lease")]
     ttl: Option<Duration>,
     /// Attach the key to a lease from `coracle lease grant`
     #[arg(long, value_name = "ID")]

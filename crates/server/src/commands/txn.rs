@@ -270,7 +270,7 @@ struct Ttl(Duration);
 
 impl<'de> Deserialize<'de> for Ttl {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Ttl, D::Error> {
-        parse::ttl(&String::deserialize(deserializer)?).map(Ttl).map_err(D::Error::custom)
+        parse::key_ttl(&String::deserialize(deserializer)?).map(Ttl).map_err(D::Error::custom)
     }
 }
 

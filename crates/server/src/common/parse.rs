@@ -24,7 +24,9 @@ const SENTINEL_PORT: u16 = 9890;
 const HTTP_PORT: u16 = 9790;
 /// Maximum duration. No timer needs a longer one, and sums of such durations stay within the clock's range.
 const LONGEST: (Duration, &str) = (DAY, "one day");
-/// Maximum TTL for a key or a lease.
+/// Maximum TTL for a key.
+const LONGEST_KEY_TTL: (Duration, &str) = (Duration::from_millis(i64::MAX.unsigned_abs()), "292 million years");
+/// Maximum TTL for anything else, such as a lease.
 const LONGEST_TTL: (Duration, &str) = (Duration::from_secs(10 * 365 * 86_400), "ten years");
 
 /// Parses a duration such as `100ms`, `1.5s` or `2m`.
@@ -47,6 +49,11 @@ pub(crate) fn interval(text: &str) -> Result<Interval, String> {
 /// Parses a TTL such as `30s`, `12h` or `7d`.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     duration_up_to(LONGEST_TTL, text)
+}
+
+/// Like [`ttl`], for a key.
+pub(crate) fn key_ttl(text: &str) -> Result<Duration, String> {
+    duration_up_to(LONGEST_KEY_TTL, text)
 }
 
 fn duration_up_to((longest, longest_name): (Duration, &str), text: &str) -> Result<Duration, String> {
@@ -412,6 +419,7 @@ mod tests {
         assert_eq!(ttl("7d"), Ok(7 * DAY));
         assert_eq!(ttl("100h"), Ok(Duration::from_secs(360_000)));
         assert!(ttl("3651d").unwrap_err().contains("ten years"));
+        assert_eq!(key_ttl("36500d"), Ok(36_500 * DAY));
     }
 
     #[test]

@@ -148,7 +148,7 @@ fn restore_of_some_keys_keeps_existing_ones_unless_told_otherwise() {
     store.run(&["SET app:later kept", "SELECT 1", "DEL app:one", "SELECT 0"]);
 
     let report: Json = serde_json::from_str(&store.node.ok(&["restore", &backup, "--only", "app:", "--json"])).unwrap();
-    assert_eq!(report, json!({ "stored": 3, "kept": 3, "prefix": "" }));
+    assert_eq!(report, json!({ "stored": 3, "kept": 3, "expired": 0, "prefix": "" }));
     assert_eq!(store.words("HMGET app:hash name"), "bob");
     assert_eq!(store.words("MGET app:text app:lock"), "new free");
     assert!((3000..=3601).contains(&store.query::<i64>("TTL app:lock")));

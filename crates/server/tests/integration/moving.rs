@@ -129,8 +129,8 @@ fn file_is_imported_only_if_it_is_intact_and_the_cluster_is_empty() {
 
     // The sample's deadlines are decades away.
     let (code, out, err) = import(SAMPLE, &port, &["--overwrite"]);
-    assert_eq!((code, &*out), (65, "imported 13 keys and 1 function library\n"), "{err}");
-    assert!(err.contains("key \"string\": TTL shortened") && err.contains("3 problems"), "{err}");
+    assert_eq!((code, &*out), (0, "imported 13 keys and 1 function library\n"), "{err}");
+    assert!(port.query::<u64>("TTL string") > 11 * 365 * 86_400);
     assert_eq!([port.query::<u64>("LLEN list"), port.query("GET kept"), port.query("DBSIZE")], [10, 1, 13]);
 }
 

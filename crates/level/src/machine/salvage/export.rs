@@ -29,6 +29,7 @@ use crate::{
         head::{KeyExpiry, ValueHead},
         layout::{self, DATA, RowScan, VERSION, numbered_key},
         leases::{self, LEASE, LEASE_OWNER, Lease},
+        outages::Outages,
         owners::{self, OWNER},
         past::{deletions, history},
         size::{self, SIZE},
@@ -65,6 +66,8 @@ struct Export<'a> {
     format: ClusterFormat,
     /// `None` if the log time is lost, so that no deadline has a meaning.
     time: Option<LogTime>,
+    /// The stored outages. If they are lost, keys outlive their TTLs by as much.
+    outages: Outages,
     /// The leases that have not expired, with the number of their saved keys.
     leases: BTreeMap<u64, Lease>,
     /// The key and version of each Redis collection with saved elements.
@@ -94,12 +97,14 @@ impl PartialState {
         let format_row = format::row(format.max(stored));
         let format =
             format_row.as_ref().map_or(Ok(ClusterFormat::V0_1_0), |(_, it)| format::decode(it).map(|it| it.0))?;
-        let stored_time = self.known(&[expiry::TIME])?.map_or(Ok(LogTime::ZERO), |it| expiry::decode_time(&it))?;
+        let (stored_time, outages) =
+            self.known(&[expiry::TIME])?.map(|it| expiry::decode_time(&it)).transpose()?.unwrap_or_default();
         let (leases, losses, writer, out, rows) = Default::default();
         let mut export = Export {
             state: self,
             format,
             time: self.time.max((!self.lacks(&[expiry::TIME])).then_some(stored_time)),
+            outages,
             leases,
             collections: BTreeSet::new(),
             owned: BTreeSet::new(),
@@ -198,7 +203,7 @@ impl Export<'_> {
             }
             let is_live = match head.expiry {
                 KeyExpiry::Never => Some(true),
-                KeyExpiry::At(deadline) => self.time.map(|time| deadline > time),
+                KeyExpiry::At(deadline) => self.time.map(|time| deadline > self.outages.key_time(time)),
                 KeyExpiry::Lease(id) if self.time.is_none() || state.lacks(&leases::row_key(id)) => None,
                 KeyExpiry::Lease(id) => Some(self.leases.get_mut(&id).map(|lease| lease.keys += 1).is_some()),
             };
@@ -246,7 +251,8 @@ impl Export<'_> {
             self.losses.tables.push("leases");
         }
         let summary = Summary::of_keys(self.expiring_keys).filter(|_| has_counts).map(Summary::row);
-        self.time.map(expiry::time_row).into_iter().chain(summary).try_for_each(|row| self.add(row))?;
+        let time = self.time.map(|time| expiry::time_row(time, self.outages));
+        time.into_iter().chain(summary).try_for_each(|row| self.add(row))?;
         for (id, lease) in std::mem::take(&mut self.leases) {
             self.add((leases::row_key(id), lease.encode(has_counts)))?;
             let [chosen, plain] = [LEASE_OWNER, OWNER].map(|kind| numbered_key(kind, id, &[]));

@@ -38,12 +38,11 @@ impl Change {
         if time < 0 {
             return Err(Reply::error("ERR invalid expire time, must be >= 0").into());
         }
-        let now = data::unix_millis();
         let millis = unit.millis(time);
-        let start = if is_absolute { 0 } else { now };
+        let start = if is_absolute { 0 } else { data::unix_millis() };
         let millis = millis.filter(|millis| *millis <= UNIX_MILLIS_MAX - start);
         let millis = millis.ok_or_else(|| error::invalid_expiry(args.command))?;
-        if start + millis <= now {
+        if millis == 0 || (is_absolute && db.has_passed(millis)?) {
             return Ok(Change::Delete);
         }
         let ttl = Duration::from_millis(millis.unsigned_abs());

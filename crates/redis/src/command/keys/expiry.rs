@@ -34,7 +34,7 @@ impl Deadline {
     fn ttl(self, db: &Db<'_>) -> Result<i64> {
         Ok(match self {
             Deadline::After(ttl) => ttl,
-            Deadline::At(end) if end <= data::unix_millis() => 0,
+            Deadline::At(end) if db.has_passed(end)? => 0,
             Deadline::At(end) => millis(db.time_until(db.deadline_at(end)?)?),
         })
     }
@@ -42,9 +42,11 @@ impl Deadline {
     /// Returns the expiry for the store, or `None` if the deadline is in the past.
     pub(in crate::command) fn expiry(self, db: &Db<'_>) -> Result<Option<Expiry>> {
         Ok(match self {
-            Deadline::After(ttl) => (ttl > 0).then(|| data::after(Duration::from_millis(ttl.unsigned_abs()))),
-            Deadline::At(end) if end <= data::unix_millis() => None,
-            Deadline::At(end) => Some(Expiry::At(db.deadline_at(end)?.min(db.deadline_after(data::TTL_MAX)?))),
+            Deadline::After(ttl) => {
+                (ttl > 0).then(|| db.expiry_after(Duration::from_millis(ttl.unsigned_abs()))).transpose()?
+            }
+            Deadline::At(end) if db.has_passed(end)? => None,
+            Deadline::At(end) => Some(Expiry::At(db.deadline_at(end)?)),
         })
     }
 

@@ -9,7 +9,7 @@ use crate::{
     command::{Arguments, Outcome},
     cpu,
     data::{
-        self, Db, Failure, Result,
+        Db, Failure, Result,
         hash::Hash,
         list::{End, List},
         sorted_set::SortedSet,
@@ -154,10 +154,11 @@ fn create(db: &mut Db<'_>, key: &Bytes, payload: Payload<'_>) -> Result<()> {
 
 fn create_hash(db: &mut Db<'_>, key: &Bytes, payload: Payload<'_>) -> Result<()> {
     let mut hash = Hash::open_or_create(db, key)?;
-    let now = data::unix_millis();
     each(db, payload, |db, item| {
         let Item::Field(rdb::Field { name, value, expires_at }) = item else { return bad_format() };
-        if expires_at.is_some_and(|end| end <= now) {
+        if let Some(end) = expires_at
+            && db.has_passed(end)?
+        {
             return Ok(());
         }
         if !hash.set(db, &name, value)? {

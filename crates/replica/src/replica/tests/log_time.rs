@@ -1,14 +1,15 @@
 //! Time entries (C27).
 
 mod handover;
+mod keys;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
     ClusterFormat, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time,
 };
-use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_storage::{Applied, Capabilities, ExpiringKeys, Result, SnapshotReader, SnapshotSource, StateMachine};
 use coracle_test_scope::quick_or_full;
 
 use super::{SECOND, small_log};
@@ -30,6 +31,8 @@ struct Timers {
     ended_max: Option<usize>,
     /// Selects the resolution that timers rely on.
     format: ClusterFormat,
+    /// Makes the timers count as the TTLs of keys.
+    keys: Option<Arc<dyn ExpiringKeys>>,
 }
 
 /// Returns the duration of the timer with this number.
@@ -73,6 +76,10 @@ impl StateMachine for Timers {
 
     fn is_overdue(&self) -> bool {
         self.next_deadline().is_some_and(|next| next <= self.time)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.keys.clone().map(|keys| Capabilities::default().with(keys)).unwrap_or_default()
     }
 
     fn set_current_time(&mut self, time: Option<LogTime>) {

@@ -20,8 +20,8 @@ use crate::common::exit::Outcome;
 
 /// Time by which deadlines are postponed, in milliseconds. It must exceed the lag.
 pub(super) const DELAY_MILLIS: i64 = 86_400_000;
-/// The longest TTL in a cluster, in milliseconds.
-const TTL_MILLIS_MAX: i64 = 10 * 365 * 86_400_000;
+/// The latest deadline for a hash field, in Unix milliseconds.
+const FIELD_DEADLINE_MAX: i64 = (1 << 48) - 1;
 
 pub(super) fn unix_millis() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
@@ -29,32 +29,26 @@ pub(super) fn unix_millis() -> i64 {
 
 pub(super) struct Deadlines {
     delay: i64,
-    is_limited: bool,
     has_keys: bool,
     has_fields: bool,
 }
 
 impl Deadlines {
-    pub(super) fn new(is_following: bool, is_limited: bool) -> Deadlines {
-        Deadlines { delay: if is_following { DELAY_MILLIS } else { 0 }, is_limited, has_keys: false, has_fields: false }
+    pub(super) fn new(is_following: bool) -> Deadlines {
+        Deadlines { delay: if is_following { DELAY_MILLIS } else { 0 }, has_keys: false, has_fields: false }
     }
 
-    /// Returns the target's deadline for a key, and whether it had to be shortened.
-    pub(super) fn for_key(&mut self, at: i64) -> (i64, bool) {
+    /// Returns the target's deadline for a key.
+    pub(super) fn for_key(&mut self, at: i64) -> i64 {
         self.has_keys = true;
-        self.map(at)
+        at.saturating_add(self.delay)
     }
 
     /// Like [`Deadlines::for_key`], for a hash field.
-    pub(super) fn for_field(&mut self, at: i64) -> (i64, bool) {
+    pub(super) fn for_field(&mut self, at: i64) -> i64 {
         self.has_fields = true;
-        self.map(at)
-    }
-
-    fn map(&self, at: i64) -> (i64, bool) {
-        let at = at.saturating_add(self.delay);
-        let latest = unix_millis() + TTL_MILLIS_MAX;
-        if self.is_limited && at > latest { (latest, true) } else { (at, false) }
+        // A deadline within a day of the maximum thus ends up a day before it, in the year 10889.
+        at.saturating_add(self.delay).min(FIELD_DEADLINE_MAX)
     }
 
     /// Brings all postponed deadlines forward.

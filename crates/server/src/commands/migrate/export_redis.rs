@@ -69,7 +69,7 @@ pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
     if !args.overwrite {
         target.require_empty(true)?;
     }
-    let mut loader = Loader::new(target, Deadlines::new(false, false), args.overwrite)?;
+    let mut loader = Loader::new(target, Deadlines::new(false), args.overwrite)?;
     let (json, summary) =
         copy(&mut source, &mut loader).and_then(|()| loader.finish("exported")).map_err(report::incomplete)?;
     let evicted = loader.target.evicted;

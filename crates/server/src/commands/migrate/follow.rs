@@ -189,13 +189,10 @@ impl Follower<'_> {
             "function" => loader.target.push(0, Purpose::Change, request),
             _ => {
                 let received_at = self.replica.changes.received_at;
-                let mut rewriter = Rewriter { deadlines: &mut loader.deadlines, received_at, is_shortened: false };
+                let mut rewriter = Rewriter { deadlines: &mut loader.deadlines, received_at };
                 let Some(requests) = rewriter.rewrite(name, request.clone()) else {
                     return loader.target.skip_change(database, &request, "unknown syntax");
                 };
-                if rewriter.is_shortened {
-                    requests.iter().try_for_each(|request| loader.report_shortened(database, &request[1]))?;
-                }
                 requests.into_iter().try_for_each(|request| loader.target.push(database, Purpose::Change, request))
             }
         }

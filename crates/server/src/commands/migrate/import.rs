@@ -79,7 +79,7 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     if !args.overwrite {
         target.require_empty(!args.follow)?;
     }
-    let mut loader = Loader::new(target, Deadlines::new(args.follow, true), args.overwrite)?;
+    let mut loader = Loader::new(target, Deadlines::new(args.follow), args.overwrite)?;
     let Some(server) = server else {
         load_file(&mut loader, path, args.shard)?;
         let (json, summary) = loader.finish("imported").map_err(report::incomplete)?;

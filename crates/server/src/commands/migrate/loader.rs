@@ -14,7 +14,6 @@ use tempfile::SpooledTempFile;
 use super::{
     connection::{Request, encode, read_request},
     deadlines::{Deadlines, unix_millis},
-    report::key_name,
     staging::Staging,
     target::{Purpose, Target, weight},
 };
@@ -86,7 +85,6 @@ struct Writing<'a> {
     field_deadlines: Vec<(Bytes, i64)>,
     /// A stream's `XADD` commands and their number. They must follow its groups, which come last.
     entries: Option<(BufWriter<SpooledTempFile>, u64)>,
-    is_shortened: bool,
 }
 
 impl Loader {
@@ -106,7 +104,7 @@ impl Loader {
             return Ok(());
         }
         let deadline = key.expires_at.map(|at| self.deadlines.for_key(at));
-        if deadline.is_some_and(|(at, _)| at <= unix_millis()) {
+        if deadline.is_some_and(|at| at <= unix_millis()) {
             self.expired += 1;
             return Ok(());
         }
@@ -119,24 +117,16 @@ impl Loader {
             _ => key.name.clone(),
         };
         self.keys += 1;
-        let is_shortened = deadline.is_some_and(|(_, is_shortened)| is_shortened);
-        let mut writing = Writing {
-            key,
-            name,
-            kind,
-            piece: (Vec::new(), 0),
-            field_deadlines: Vec::new(),
-            entries: None,
-            is_shortened,
-        };
+        let mut writing =
+            Writing { key, name, kind, piece: (Vec::new(), 0), field_deadlines: Vec::new(), entries: None };
         if let Some(size) = read(&mut |item| self.add(&mut writing, item))? {
             return self.target.give_up(key.database, &key.name, format_args!("value too large: {size} bytes"));
         }
         self.push_piece(&mut writing)?;
-        if let Some((at, _)) = deadline {
+        if let Some(at) = deadline {
             self.push(key, request!["PEXPIREAT", writing.name.clone(), at.to_string()])?;
         }
-        if writing.is_shortened { self.report_shortened(key.database, &key.name) } else { Ok(()) }
+        Ok(())
     }
 
     /// Copies a key from its `DUMP` payload.
@@ -150,10 +140,6 @@ impl Loader {
         let name = header.split(u8::is_ascii_whitespace).find_map(|word| word.strip_prefix(b"name="));
         let purpose = Purpose::Library(text::line(name.unwrap_or_default()));
         self.target.push(0, purpose, request!["FUNCTION", "LOAD", "REPLACE", source])
-    }
-
-    pub(super) fn report_shortened(&mut self, database: u64, key: &[u8]) -> Outcome {
-        self.target.report.problem(key_name(database, key), "TTL shortened: the maximum is ten years")
     }
 
     /// Waits until all keys have been written, and returns a summary.
@@ -192,9 +178,8 @@ impl Loader {
         if writing.piece.1 + weight > PIECE_WEIGHT {
             self.push_piece(writing)?;
         }
-        if let Some((at, is_shortened)) = deadline.map(|at| self.deadlines.for_field(at)) {
+        if let Some(at) = deadline.map(|at| self.deadlines.for_field(at)) {
             writing.field_deadlines.push((words[0].clone(), at));
-            writing.is_shortened |= is_shortened;
         }
         writing.piece.0.extend(words);
         writing.piece.1 += weight;

@@ -14,8 +14,6 @@ pub(super) struct Rewriter<'a> {
     pub(super) deadlines: &'a mut Deadlines,
     /// The Unix time at which the command arrived. Redis 6 sends TTLs instead of deadlines.
     pub(super) received_at: i64,
-    /// Whether a TTL had to be shortened.
-    pub(super) is_shortened: bool,
 }
 
 fn is_one_of(word: &[u8], options: &[&str]) -> bool {
@@ -97,8 +95,7 @@ impl Rewriter<'_> {
     fn deadline(&mut self, name: &str, time: &[u8], is_field: bool) -> Option<String> {
         let millis = number::<i64>(time)?.saturating_mul(if name.starts_with('p') { 1 } else { 1000 });
         let at = if name.ends_with("at") { millis } else { millis.saturating_add(self.received_at) };
-        let (at, is_shortened) = if is_field { self.deadlines.for_field(at) } else { self.deadlines.for_key(at) };
-        self.is_shortened |= is_shortened;
+        let at = if is_field { self.deadlines.for_field(at) } else { self.deadlines.for_key(at) };
         Some(at.to_string())
     }
 }
@@ -166,7 +163,7 @@ mod tests {
 
     fn rewrite(line: &str) -> Option<Vec<String>> {
         let request: Request = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-        let mut rewriter = Rewriter { deadlines: &mut Deadlines::new(true, true), received_at: 7, is_shortened: false };
+        let mut rewriter = Rewriter { deadlines: &mut Deadlines::new(true), received_at: 7 };
         let requests = rewriter.rewrite(line.split(' ').next()?, request)?;
         Some(requests.iter().map(|request| String::from_utf8(request.join(&b' ')).unwrap()).collect())
     }

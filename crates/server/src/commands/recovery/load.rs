@@ -1,8 +1,13 @@
 //! `coracle restore --prefix` and `--only`: load a backup's keys into a running cluster.
 
-use std::{collections::HashSet, fs, io, mem, time::Duration};
+use std::{
+    collections::HashSet,
+    fs, io, mem,
+    time::{Duration, SystemTime},
+};
 
 use coracle::{
+    core::LogTime,
     level::{
         Condition, Expiry, KeyRange, Level, Step, Transaction, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
@@ -91,15 +96,15 @@ pub(super) async fn load(
     let Selection { prefix, overwrites, .. } = &selection;
     let (collections, stored) = tokio::join!(read, store(&level, batches, *overwrites));
     let stored = match (stored, collections) {
-        (Ok(stored), Ok(Collections { spool, log_time, skipped })) => {
+        (Ok(stored), Ok(Collections { spool, log_time, skipped, expired })) => {
             let writer = CollectionWriter::new(&level, &spool, prefix.as_bytes(), log_time, None).with_complete_input();
-            store_collections(writer.overwriting(*overwrites), stored).await.map(|stored| (stored, skipped))
+            store_collections(writer.overwriting(*overwrites), stored).await.map(|stored| (stored, skipped, expired))
         }
         // If a write fails, the reader only reports that nobody takes its keys.
         (Err(failure), _) | (_, Err(failure)) => Err(failure),
     };
     connect::close(level).await;
-    let (Stored { keys, internal, kept }, skipped) = stored?;
+    let (Stored { keys, internal, kept }, skipped, expired) = stored?;
     let mut text = format!("{} stored from {backup}", count(keys, "key", "keys"));
     if selection.only.is_none() || !prefix.is_empty() {
         text += &format!(" under the prefix \"{prefix}\"");
@@ -107,10 +112,13 @@ pub(super) async fn load(
     if kept > 0 {
         text += &format!("; kept {}, which --overwrite would replace", count(kept, "existing key", "existing keys"));
     }
+    if expired > 0 {
+        text += &format!("; skipped {}", count(expired, "expired key", "expired keys"));
+    }
     if selection.keeps_scripts {
         text += "; kept the cluster's Redis scripts and functions";
     }
-    let json = json!({ "stored": keys + internal, "kept": kept, "prefix": prefix });
+    let json = json!({ "stored": keys + internal, "kept": kept, "expired": expired, "prefix": prefix });
     out::result(cluster, json, text)?;
     require_none_skipped(skipped)
 }
@@ -207,6 +215,8 @@ struct Collections {
     log_time: Duration,
     /// Number of forged heads that were left out.
     skipped: u64,
+    /// Number of selected keys of any type whose TTLs have ended.
+    expired: u64,
 }
 
 /// Reads a backup's keys, and sends all except the Redis collections in batches.
@@ -232,8 +242,10 @@ fn read_keys(
     let mut spool = Spool::default();
     let mut failure = None;
     let mut skipped = 0;
+    let mut expired = 0;
+    let now = summary.time_at(SystemTime::now());
     let read = open()?.read_keys(|key| {
-        let ttl = time_to_live(&key, &summary);
+        let ttl = time_to_live(&key, &summary, now);
         let row = Row::of(&key.key, &key.value);
         let is_wanted = match &row {
             // A renamed collection's elements may still be under its former key.
@@ -243,6 +255,7 @@ fn read_keys(
             _ => selection.includes(&key.key),
         };
         if !is_wanted || ttl == Some(Duration::ZERO) {
+            expired += u64::from(is_wanted && is_client_key(&key.key));
             return Ok(());
         }
         if let Row::Head(collection) = row
@@ -270,15 +283,16 @@ fn read_keys(
         // A failed write reports its own error.
         let _ = send(batch);
     }
-    Ok(Collections { spool, log_time: Duration::from_millis(summary.time.as_millis()), skipped })
+    Ok(Collections { spool, log_time: now.since(LogTime::ZERO), skipped, expired })
 }
 
-/// Returns a key's remaining TTL when the backup was taken, or `None` if the key does not expire.
-fn time_to_live(key: &BackupKey, backup: &BackupSummary) -> Option<Duration> {
-    let deadline = match key.expiry {
-        BackupExpiry::Never => return None,
-        BackupExpiry::At(deadline) => Some(deadline),
-        BackupExpiry::Lease(id) => backup.leases.get(&id).map(|lease| lease.deadline),
-    };
-    Some(deadline.map_or(Duration::ZERO, |deadline| deadline.since(backup.time)))
+/// Returns a key's remaining TTL at `now`, or `None` if the key does not expire. Leases stand still in a backup.
+fn time_to_live(key: &BackupKey, backup: &BackupSummary, now: LogTime) -> Option<Duration> {
+    match key.expiry {
+        BackupExpiry::Never => None,
+        BackupExpiry::At(deadline) => Some(deadline.since(now)),
+        BackupExpiry::Lease(id) => {
+            Some(backup.leases.get(&id).map_or(Duration::ZERO, |lease| lease.deadline.since(backup.time)))
+        }
+    }
 }

@@ -9,7 +9,15 @@ mod recent;
 mod stream;
 mod ticker;
 
-use std::{fmt, sync::Arc, task::Waker};
+use std::{
+    fmt,
+    ops::Bound,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    task::Waker,
+};
 
 use bytes::Bytes;
 use coracle_core::{EntryBatch, LogTime};
@@ -22,7 +30,11 @@ use self::{
     ticker::Ticker,
 };
 use super::{hidden::Clear, history::Tail};
-use crate::api::{Change, ChangeStream, Error, KeyRange, Revision, WatchSpec, ended_watch};
+use crate::api::{
+    Change, ChangeStream, Error, KeyRange, Revision, WatchSpec,
+    collection::{RESERVED, SPACES},
+    ended_watch,
+};
 
 /// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine
 /// runs on another.
@@ -33,6 +45,8 @@ use crate::api::{Change, ChangeStream, Error, KeyRange, Revision, WatchSpec, end
 pub struct ChangeFeed {
     state: Arc<Mutex<State>>,
     ticker: Arc<Ticker>,
+    /// Number of open watches that tell a client about expired keys.
+    expiry_watches: Arc<AtomicUsize>,
 }
 
 struct State {
@@ -104,6 +118,11 @@ impl ChangeFeed {
         self.state.lock().watchers.len()
     }
 
+    /// Returns whether an open watch would tell a client about an expired key.
+    pub(crate) fn reports_expiry(&self) -> bool {
+        self.expiry_watches.load(Ordering::Relaxed) > 0
+    }
+
     fn open(
         &self,
         spec: WatchSpec,
@@ -126,10 +145,21 @@ impl ChangeFeed {
         let newest = state.newest;
         let wakeups = state.watchers.add(&place, newest);
         state.watchers_added += 1;
-        let registration = Registration { place, number: state.watchers_added, wakeups };
+        // The Redis port always watches some internal rows, and each blocked command waits for a write to its key.
+        let reports_expiry = !(is_internal(&range) || skips_gaps && range.single_key().is_some());
+        self.expiry_watches.fetch_add(reports_expiry.into(), Ordering::Relaxed);
+        let registration = Registration { place, number: state.watchers_added, wakeups, reports_expiry };
         drop(state);
         Box::pin(Watch::new(self.clone(), registration, range, values, position, has_leader, skips_gaps))
     }
+}
+
+/// Returns whether a range lies within the Redis port's internal rows, and not in one of its databases.
+fn is_internal(range: &KeyRange) -> bool {
+    [&range.from, &range.to].into_iter().all(|bound| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => key.starts_with(RESERVED) && !key.starts_with(SPACES),
+        Bound::Unbounded => false,
+    })
 }
 
 impl fmt::Debug for ChangeFeed {
@@ -197,7 +227,8 @@ impl ChangeRecorder {
         let watchers = WatcherIndex::default();
         let condition = Condition::Unsupported;
         let state = State { recent, watchers, watchers_added: 0, newest: revision, condition, gaps: Vec::new() };
-        let feed = ChangeFeed { state: Arc::new(Mutex::new(state)), ticker: Arc::default() };
+        let feed =
+            ChangeFeed { state: Arc::new(Mutex::new(state)), ticker: Arc::default(), expiry_watches: Arc::default() };
         let blocks = Vec::new();
         let removed = Vec::new();
         let woken = Vec::new();

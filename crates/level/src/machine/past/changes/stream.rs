@@ -52,6 +52,8 @@ pub(super) struct Registration {
     pub(super) number: u64,
     /// The group's wake-up counter.
     pub(super) wakeups: Arc<AtomicU64>,
+    /// Whether the watcher counts for [`ChangeFeed::reports_expiry`].
+    pub(super) reports_expiry: bool,
 }
 
 /// The revisions in a block that may affect the watcher.
@@ -283,7 +285,8 @@ impl Stream for Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let Registration { place, number, .. } = &self.registration;
+        let Registration { place, number, reports_expiry, .. } = &self.registration;
+        self.feed.expiry_watches.fetch_sub((*reports_expiry).into(), Ordering::Relaxed);
         self.feed.ticker.remove(*number);
         self.feed.state.lock().watchers.remove(place, *number);
     }
