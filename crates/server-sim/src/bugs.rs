@@ -54,6 +54,8 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         }
         redis::WATCHED_KEYS_IGNORED => runs(Name::History),
         redis::DEADLINE_FROM_ESTIMATE => shape.ends_with_restarts && shape.has_exact_clocks() && runs(Name::Expiry),
+        replica::LEADER_CLOCK_TRUSTED => shape.wrong_clock.is_some() && runs(Name::Expiry),
+        replica::OUTAGE_COUNTED_LATE => shape.has_mostly_right_clocks() && runs(Name::Expiry),
         level::CLAIMS_IGNORED => runs(Name::Collections),
         redis::POP_OUTLIVES_CLIENT => runs(Name::Queue),
         service::INCOMPLETE_USER_TABLE => has(Fault::Replace) && shape.think_time <= millis(100) && runs(Name::Access),

@@ -18,6 +18,7 @@ use crate::{
     shape::{Profile, Shape, millis, pick, up_to},
     swaps,
     trace::{count, note},
+    wall_clocks,
     workloads::{Name, Pace},
 };
 
@@ -191,7 +192,8 @@ impl Faults<'_> {
             }
             HangDisk => os::with_disk(host, |disk| disk.hangs_until = disk.hangs_until.max(until)),
             ResetConnections => self.reset_connections(host),
-            Stall | SlowThread | ClockJump => self.disturb_process(fault, host, until),
+            Stall | SlowThread => self.disturb_process(fault, host, until),
+            ClockJump => wall_clocks::jump(&self.cluster.shape, host, &mut self.rng),
             DiskError => {
                 let operations = self.rng.u32(..30);
                 os::with_disk(host, |disk| disk.failure_after = Some(operations));
@@ -275,9 +277,6 @@ impl Faults<'_> {
 
     fn disturb_process(&mut self, fault: Fault, host: Host, until: Duration) {
         let Some(process) = self.cluster.process(host) else { return };
-        if fault == ClockJump {
-            return os::set_wall_clock(process, self.rng.i64(-3_600_000..3_600_000));
-        }
         let threads = self.rng.choice(os::thread_names(process)).filter(|_| fault == SlowThread);
         let delay_max = pick(&mut self.rng, &[Some(millis(20)), Some(millis(300)), None]).filter(|_| threads.is_some());
         let slowdown = Slowdown { threads, delay_max, until };

@@ -26,6 +26,7 @@ cfg_if::cfg_if! {
         mod shape;
         mod swaps;
         mod trace;
+        mod wall_clocks;
         mod workloads;
 
         fn main() -> anyhow::Result<std::process::ExitCode> {

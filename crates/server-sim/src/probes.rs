@@ -118,7 +118,12 @@ impl Probes {
 
     /// Returns the number of times that any node has reached a gap.
     pub(crate) fn times_at(&self, gap: Gap) -> u64 {
-        self.reached.lock().get(name(Probe::Gap(gap))).copied().unwrap_or(0)
+        self.times_reached(Probe::Gap(gap))
+    }
+
+    /// Returns the number of times that any node has reached a probe.
+    pub(crate) fn times_reached(&self, probe: Probe) -> u64 {
+        self.reached.lock().get(name(probe)).copied().unwrap_or(0)
     }
 
     fn record(&self, probe: Probe) {

@@ -31,6 +31,7 @@ use crate::{
     shape::{Profile, Shape},
     swaps,
     trace::{self, note, violation},
+    wall_clocks,
     workloads::{self, Client, Name, Pace, collections, restores},
 };
 
@@ -48,6 +49,7 @@ pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Probe>, folder: PathB
     os::boot(rng.fork(), dials);
     trace::start();
     note(format_args!("seed {seed}, bug {bug:?}: {shape:?}"));
+    wall_clocks::set_up(&shape, &mut Rng::with_seed(seed));
     let network = Arc::new(Network::new(shape.clone(), rng.fork()));
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.spawn(network.clone().run(dialed));
@@ -147,6 +149,9 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
             diagnosis::expect_recovery(&clients);
             check_replicas(&clients);
         });
+    }
+    if shape.workloads.contains(&Name::Expiry) && !shape.may_be_full() {
+        wall_clocks::check_outage(&mut cluster, &clients, probes, &mut rng)?;
     }
     mistakes::make_one(&mut cluster, &network, &clients, &mut rng)?;
     supervised(&mut cluster, || check_replicas(&clients));

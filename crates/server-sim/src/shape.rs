@@ -104,8 +104,10 @@ pub(crate) struct Shape {
     pub(crate) log_entries_max: u64,
     /// The store's memory budget, from which that for clients is derived.
     pub(crate) memory_bytes: u64,
-    /// The slowest and the fastest clock, in percent of the normal speed. Unless both are 100, wall clocks jump too.
+    /// The slowest and the fastest clock, in percent of the normal speed. Unless both are 100, no two wall clocks agree.
     pub(crate) clock_percents: (u32, u32),
+    /// Otherwise, the one host whose wall clock is wrong, if any.
+    pub(crate) wrong_clock: Option<Host>,
     pub(crate) link_delay_max: Duration,
     pub(crate) link_bits_per_second_min: u64,
     /// The share of the time in which a link between nodes is slower, so that clients overtake its messages.
@@ -176,6 +178,7 @@ impl Shape {
             log_entries_max: pick(rng, &[50, 300, 10_000]),
             memory_bytes: pick(rng, &[256 << 10, 1 << 20, 32 << 20]),
             clock_percents: pick(rng, &[(100, 100), (100, 100), (100, 100), (95, 105), (50, 200)]),
+            wrong_clock: (seed % 3 == 1).then(|| 1 + (seed / 3 % u64::from(nodes)) as Host),
             link_delay_max: millis(pick(rng, if has_slow_links { &[60, 150, 300] } else { &[0, 2, 10] })),
             link_bits_per_second_min: if has_slow_links { 5_000_000 } else { 1_000_000_000 },
             congestion_percent: 0,
@@ -234,7 +237,7 @@ impl Shape {
 
     /// Removes what a node that replaces wiped members cannot use, and clocks that would double its wait.
     fn for_swaps(self) -> Shape {
-        let clock_percents = if self.has_exact_clocks() { self.clock_percents } else { (95, 105) };
+        let clock_percents = if self.has_mostly_right_clocks() { self.clock_percents } else { (95, 105) };
         Shape { has_discovery: false, clock_percents, ..self }
     }
 
@@ -304,6 +307,7 @@ impl Shape {
             quota_bytes,
             log_entries_max,
             clock_percents,
+            wrong_clock: None,
             ..self
         }
     }
@@ -386,6 +390,10 @@ impl Shape {
     }
 
     pub(crate) fn has_exact_clocks(&self) -> bool {
+        self.has_mostly_right_clocks() && self.wrong_clock.is_none()
+    }
+
+    pub(crate) fn has_mostly_right_clocks(&self) -> bool {
         self.clock_percents == (100, 100)
     }
 }

@@ -108,7 +108,7 @@ pub(crate) fn switches() -> (u64, u64) {
     with_kernel(|kernel| kernel.scheduler.switches)
 }
 
-/// Runs `main` in a new process, whose clock advances by `clock_percent` of the virtual time.
+/// Runs `main` in a new process, whose monotonic clock advances by `clock_percent` of the virtual time.
 pub(crate) fn spawn(host: Host, clock_percent: u32, main: impl FnOnce() + Send + 'static) -> io::Result<ProcessId> {
     let process = with_kernel(|kernel| kernel.scheduler.add_process(host, clock_percent));
     thread::Builder::new().name("main".to_owned()).stack_size(8 << 20).spawn(move || {
@@ -152,9 +152,9 @@ pub(crate) fn slow_down(process: Option<ProcessId>, slowdown: &Slowdown) {
     with_kernel(|kernel| kernel.scheduler.slow_down(process, slowdown));
 }
 
-/// Sets the distance of a process's wall clock from the virtual time.
-pub(crate) fn set_wall_clock(process: ProcessId, offset_millis: i64) {
-    with_kernel(|kernel| kernel.scheduler.set_wall_clock(process, offset_millis));
+/// Sets the distance of a host's wall clock from the virtual time.
+pub(crate) fn set_wall_clock(host: Host, offset_millis: i64) {
+    with_kernel(|kernel| kernel.scheduler.set_wall_clock(host, offset_millis));
 }
 
 /// Gives a host a new disk.

@@ -51,13 +51,14 @@ struct Thread {
 pub(super) struct Process {
     pub(super) host: Host,
     clock_percent: u32,
-    wall_offset_millis: i64,
     slowdown: Option<Slowdown>,
     is_dead: bool,
 }
 
 pub(super) struct Scheduler {
     rng: Rng,
+    /// The error of each host's wall clock, which outlasts its processes.
+    wall_offsets_millis: [i64; 256],
     pub(super) now: Duration,
     /// The running thread comes first.
     threads: Vec<Thread>,
@@ -69,7 +70,9 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn new(rng: Rng) -> Scheduler {
         let (threads, processes) = Default::default();
-        let mut scheduler = Scheduler { rng, now: Duration::ZERO, threads, processes, switches: (0, 0) };
+        let wall_offsets_millis = [0; 256];
+        let mut scheduler =
+            Scheduler { rng, wall_offsets_millis, now: Duration::ZERO, threads, processes, switches: (0, 0) };
         let process = scheduler.add_process(CLIENTS, 100);
         let first = Thread { gate: new_gate(), handle: 0, process, name: String::new(), event: None, due: None };
         scheduler.threads.push(first);
@@ -77,7 +80,7 @@ impl Scheduler {
     }
 
     pub(super) fn add_process(&mut self, host: Host, clock_percent: u32) -> ProcessId {
-        self.processes.push(Process { host, clock_percent, wall_offset_millis: 0, slowdown: None, is_dead: false });
+        self.processes.push(Process { host, clock_percent, slowdown: None, is_dead: false });
         ProcessId(self.processes.len() - 1)
     }
 
@@ -119,20 +122,20 @@ impl Scheduler {
         self.processes[chosen].iter_mut().for_each(|process| process.slowdown = Some(slowdown.clone()));
     }
 
-    pub(super) fn set_wall_clock(&mut self, process: ProcessId, offset_millis: i64) {
-        self.processes[process.0].wall_offset_millis = offset_millis;
+    pub(super) fn set_wall_clock(&mut self, host: Host, offset_millis: i64) {
+        self.wall_offsets_millis[usize::from(host)] = offset_millis;
     }
 
     /// Reads the running process's monotonic or wall clock.
     pub(super) fn read_clock(&mut self, is_wall: bool) -> Duration {
         self.now += READING;
-        let Process { clock_percent, wall_offset_millis, .. } = *self.process();
-        let elapsed = self.now * clock_percent / 100;
+        let Process { host, clock_percent, .. } = *self.process();
+        let wall_offset_millis = self.wall_offsets_millis[usize::from(host)];
         let offset = Duration::from_millis(wall_offset_millis.unsigned_abs());
         match is_wall {
-            false => UPTIME + elapsed,
-            true if wall_offset_millis < 0 => UNIX_TIME + elapsed - offset,
-            true => UNIX_TIME + elapsed + offset,
+            false => UPTIME + self.now * clock_percent / 100,
+            true if wall_offset_millis < 0 => UNIX_TIME + self.now - offset,
+            true => UNIX_TIME + self.now + offset,
         }
     }
 
