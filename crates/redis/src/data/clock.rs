@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 /// The longest TTL that every cluster format accepts as a duration. A longer one is sent as a deadline.
 pub(crate) const RELATIVE_TTL_MAX: Duration = coracle_kv::internal::LEASE_TTL_MAX;
 /// Drift between the two clocks, in milliseconds, above which their offset is measured again.
-const DRIFT_MILLIS_MAX: i64 = 500;
+const DRIFT_MILLIS_MAX: u64 = 500;
 /// Bounds on the resolution of log time, for a store in another process, whose cluster format is unknown.
 pub(super) const RESOLUTION_MIN: Duration = Duration::from_millis(5);
 const RESOLUTION_MAX: Duration = Duration::from_millis(100);
@@ -69,12 +69,9 @@ impl Clock {
 
     fn log_start(&self, log_time: Duration, agreed: AgreedStart) -> i64 {
         let own = unix_millis().saturating_sub(millis(log_time));
-        let is_wrong = |&(earliest, latest): &(i64, i64)| {
-            own.saturating_add(DRIFT_MILLIS_MAX) < earliest || own.saturating_sub(DRIFT_MILLIS_MAX) > latest
-        };
-        let start = agreed.filter(is_wrong).map_or(own, |(earliest, _)| earliest);
+        let start = correction(own, agreed).unwrap_or(own);
         let known = self.log_start.load(Ordering::Relaxed);
-        if known.abs_diff(start) <= DRIFT_MILLIS_MAX.unsigned_abs() {
+        if known.abs_diff(start) <= DRIFT_MILLIS_MAX {
             return known;
         }
         self.log_start.store(start, Ordering::Relaxed);
@@ -86,11 +83,9 @@ impl Clock {
         let start = self.log_start(log_time, agreed);
         let Some(ClockReading { log_time, resolution, unix_millis: (before, after) }) = reading else { return start };
         let [earliest, latest] = [before, after].map(|unix| unix.saturating_sub(millis(log_time)));
-        let (earliest, latest) = match agreed {
-            Some(agreed) if latest.saturating_add(DRIFT_MILLIS_MAX) < agreed.0 => agreed,
-            Some((_, limit)) => (earliest.min(limit), latest.min(limit)),
-            None => (earliest, latest),
-        };
+        let limit = agreed.map_or(i64::MAX, |(_, latest)| latest);
+        let [earliest, latest] =
+            correction(latest, agreed).map_or([earliest.min(limit), latest.min(limit)], |it| [it; 2]);
         // A slow reading is less precise than a fast one, and must not shift existing deadlines' Unix times.
         let mut confirmed = self.confirmed.lock();
         if *confirmed == (start, resolution) && start <= latest.saturating_add(millis(resolution)) {
@@ -114,8 +109,14 @@ pub(crate) fn unix_millis() -> i64 {
 
 /// Returns whether a Unix time in milliseconds has passed, both on this node's clock and on the cluster's.
 pub(super) fn has_passed(end: i64, log_time: Duration, agreed: AgreedStart) -> bool {
-    let agreed_now = agreed.map(|(_, latest)| latest.saturating_add(millis(log_time)).saturating_add(DRIFT_MILLIS_MAX));
-    end <= unix_millis() && agreed_now.is_none_or(|now| end <= now)
+    let end = end.saturating_sub(millis(log_time));
+    let own = unix_millis().saturating_sub(millis(log_time));
+    end <= own && correction(own, agreed).is_none_or(|start| end <= start)
+}
+
+/// Returns the earliest start on which the cluster agrees, which expires nothing early, if this node's is far from it.
+fn correction(own: i64, agreed: AgreedStart) -> Option<i64> {
+    agreed.map(|(earliest, _)| earliest).filter(|earliest| earliest.abs_diff(own) > DRIFT_MILLIS_MAX)
 }
 
 #[cfg(test)]
@@ -133,8 +134,9 @@ mod tests {
 
     #[test]
     fn c41_wrong_local_clock_does_not_move_unix_deadlines() {
-        for ahead in [HOUR, -HOUR] {
-            let (clock, agreed, now) = (Clock::default(), agreed(ahead), unix_millis());
+        // In the last case, this node's clock has widened the interval.
+        for agreed in [agreed(HOUR), agreed(-HOUR), (agreed(-4000).0, agreed(0).1)] {
+            let (clock, now) = (Clock::default(), unix_millis());
             let reading = ClockReading { log_time: LOG_TIME, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
             assert_eq!(clock.safe_log_start(LOG_TIME, Some(reading), Some(agreed)), agreed.0);
             assert_eq!(clock.unix_millis(LOG_TIME, Some(agreed)), agreed.0 + millis(LOG_TIME));
@@ -146,5 +148,7 @@ mod tests {
         let end = unix_millis() - HOUR / 2;
         assert!(has_passed(end, LOG_TIME, None) && has_passed(end, LOG_TIME, Some(agreed(0))));
         assert!(!has_passed(end, LOG_TIME, Some(agreed(-HOUR))));
+        let behind = agreed(-HOUR);
+        assert!(!has_passed(behind.0 + millis(LOG_TIME) + 1, LOG_TIME, Some(behind)));
     }
 }
