@@ -49,7 +49,7 @@ impl Replica {
         self.observers.release_at
     }
 
-    /// Lets reads pass a time entry that takes too long to commit, though never the one that counts an outage.
+    /// Lets reads pass a time entry that takes too long to commit, except for the one that counts an outage.
     pub(super) fn release_reads(&mut self) {
         if self.observers.release_at.take_if(|at| *at <= self.now).is_some() {
             self.delay_reads(self.wall.outage_entry());

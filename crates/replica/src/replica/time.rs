@@ -17,7 +17,7 @@ impl Replica {
         self.retry_snapshot();
         self.on_shrink_timer();
         self.on_log_timers();
-        self.ask_for_wall_time();
+        self.on_wall_timers();
         self.release_reads();
         self.advance_scrub();
         self.check_rebuild();

@@ -15,6 +15,8 @@ use crate::{
 
 /// Time between two requests for the voters' clocks.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after which reads pass the entry that counts an outage, because full disks must not stop them (C18).
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The date in the log is written again once the agreed time differs from it by more milliseconds.
 const CORRECTION_MILLIS: u64 = 1000;
 
@@ -35,8 +37,8 @@ struct Leading {
     /// The [origin](WallClock::origin) by which this leader's last full time entry is dated.
     written: Option<WallTime>,
     resuming: Resuming,
-    /// The entry that has counted the outage before this term, or zero.
-    outage_entry: Index,
+    /// The entry that has counted the outage before this term, and when reads stop waiting for its commit.
+    outage_entry: Option<(Index, Time)>,
 }
 
 /// A new leader's progress in counting the outage before its term. Requests wait until it is done.
@@ -53,7 +55,7 @@ enum Resuming {
 impl WallTimes {
     /// Returns the entry that this leader's reads have to see, or zero.
     pub(super) fn outage_entry(&self) -> Index {
-        self.leading.outage_entry
+        self.leading.outage_entry.map_or(Index::ZERO, |(index, _)| index)
     }
 }
 
@@ -103,7 +105,7 @@ impl Replica {
             return;
         }
         if self.has_deadline() && self.wall_time().is_some() {
-            self.wall.leading.outage_entry = self.write_time(false).unwrap_or_default();
+            self.wall.leading.outage_entry = self.write_time(false).map(|index| (index, self.now.plus(COMMIT_TIMEOUT)));
         } else if self.has_deadline() {
             let give_up_at = self.give_up_at().unwrap_or(self.now.plus(self.options.raft.election_timeout_max));
             if self.now < give_up_at && !self.wall.leading.clock.knows_all(self.raft.membership_at(Index::MAX).1) {
@@ -146,7 +148,19 @@ impl Replica {
     pub(super) fn next_wall_timer(&self) -> Option<Time> {
         // A transfer ends with an input, and until then there is nothing to give up.
         let give_up_at = self.give_up_at().filter(|_| !self.raft.is_transferring());
-        self.next_request().into_iter().chain(give_up_at).min()
+        self.next_request().into_iter().chain(give_up_at).chain(self.commit_deadline()).min()
+    }
+
+    pub(super) fn on_wall_timers(&mut self) {
+        self.ask_for_wall_time();
+        if self.commit_deadline().is_some_and(|at| at <= self.now) {
+            self.wall.leading.outage_entry = None;
+            self.delay_reads(Index::ZERO);
+        }
+    }
+
+    fn commit_deadline(&self) -> Option<Time> {
+        self.wall.leading.outage_entry.filter(|(index, _)| self.raft.commit_index() < *index).map(|(_, at)| at)
     }
 
     fn next_request(&self) -> Option<Time> {
@@ -159,7 +173,7 @@ impl Replica {
     }
 
     /// Asks the voters for their clocks if that is due.
-    pub(super) fn ask_for_wall_time(&mut self) {
+    fn ask_for_wall_time(&mut self) {
         if self.next_request().is_none_or(|at| at > self.now) {
             return;
         }

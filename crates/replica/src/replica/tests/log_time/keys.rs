@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{ClusterFormat, EntryBatch, FORMAT_MAX, Index, NodeId, WallTime};
+use coracle_core::{ClusterFormat, EntryBatch, FORMAT_MAX, Index, NodeId, WallTime, internal::SideMessage};
 use coracle_storage::{ExpiringKeys, LogStore, StateMachine};
 
 use super::{SECOND, Timers, duration};
@@ -115,6 +115,23 @@ fn c41_disagreeing_clocks_stop_nothing_and_date_nothing() {
         cluster.run_for(40 * SECOND);
         assert!(date_at(&cluster, Index::MAX).unwrap().latest < returned_at - 50_000);
     }
+}
+
+#[test]
+fn c18_reads_pass_a_first_date_that_cannot_commit() {
+    let mut cluster = cluster([0; 3], 1);
+    outage(&mut cluster, &NODES, [0; 3]);
+    // Without the voters' clocks, the leader commits its no-op and then waits.
+    cluster.lost =
+        |message| matches!(SideMessage::from_body(&message.body), Some(SideMessage::WallTimeResponse { .. }));
+    assert!(cluster.run_until(30 * SECOND, |cluster| cluster.leader().is_some()));
+    let leader = cluster.leader().unwrap();
+    cluster.full.extend(NODES.into_iter().filter(|id| *id != leader));
+    cluster.lost = |_| false;
+    let request = cluster.query(leader, Consistency::Linearizable);
+    cluster.run_for(SECOND);
+    assert!(cluster.reply(request).is_none());
+    finish(&mut cluster, request);
 }
 
 #[test]
