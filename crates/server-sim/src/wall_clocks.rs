@@ -23,8 +23,12 @@ const MINUTE_MILLIS: i64 = 60_000;
 const OUTAGE: Duration = Duration::from_secs(100);
 /// A TTL that ends early in the outage, and late enough for a slow cluster to restart within a lease.
 const SHORT: Duration = Duration::from_secs(60);
-/// A TTL that outlasts the seed, but not a wrong clock's error.
+/// A TTL that outlasts the seed.
 const LONG: Duration = Duration::from_secs(1200);
+/// Bound on the error of a reported TTL, because log time advances in steps.
+const ROUNDING: Duration = Duration::from_millis(20);
+/// Error up to which a node trusts its own clock for Unix times, plus the rounding.
+const UNIX_TIME_ERROR_MAX: Duration = Duration::from_millis(520);
 
 /// Gives each host's wall clock its first error.
 pub(crate) fn set_up(shape: &Shape, rng: &mut Rng) {
@@ -49,9 +53,17 @@ pub(crate) fn jump(shape: &Shape, host: Host, rng: &mut Rng) {
 pub(crate) fn check_outage(cluster: &mut Cluster, clients: &Clients, probes: &Probes, rng: &mut Rng) -> Result<()> {
     let shape = cluster.shape.clone();
     let db = clients.level(APPLICATION, None);
-    let unix_end = (SystemTime::now().duration_since(UNIX_EPOCH)? + LONG).as_millis().to_string();
+    let redis_host =
+        shape.wrong_clock.into_iter().chain([1, 2]).find(|host| shape.without_redis != Some(*host)).unwrap_or(1);
+    let redis = |command: &[&str]| -> Result<Reply> {
+        let reply = Redis::connect(clients, APPLICATION, redis_host)?.call(command)?;
+        ensure!(!matches!(reply, Reply::Error(_)), "{reply:?}");
+        Ok(reply)
+    };
     // The leader asks for the clocks every few seconds.
     sleep(Duration::from_secs(5));
+    let began = os::now();
+    let unix_end = (SystemTime::now().duration_since(UNIX_EPOCH)? + LONG).as_millis().to_string();
     eventually("keys with TTLs are written", || {
         cluster.supervise()?;
         clients.block_on(async {
@@ -59,13 +71,8 @@ pub(crate) fn check_outage(cluster: &mut Cluster, clients: &Clients, probes: &Pr
             db.put_with("outage/long", "1", LONG).await?;
             db.put_with("outage/leased", "1", db.grant(SHORT).await?.id()).await
         })?;
-        if let Some(host) =
-            shape.wrong_clock.filter(|host| shape.has_mostly_right_clocks() && shape.without_redis != Some(*host))
-        {
-            let reply =
-                Redis::connect(clients, APPLICATION, host)?.call(&["SET", "outage/long", "1", "PXAT", &unix_end])?;
-            ensure!(!matches!(reply, Reply::Error(_)), "{reply:?}");
-        }
+        redis(&["SET", "outage/unix", "1", "PXAT", &unix_end])?;
+        redis(&["HSETEX", "outage/hash", "EX", &LONG.as_secs().to_string(), "FIELDS", "1", "f", "1"])?;
         Ok(())
     });
     note("an outage of all nodes begins");
@@ -84,7 +91,7 @@ pub(crate) fn check_outage(cluster: &mut Cluster, clients: &Clients, probes: &Pr
             ])
         })?)
     });
-    ensure!(long, "a key has expired early during an outage");
+    ensure!(long, "a key has expired during an outage");
     ensure!(leased, "a lease has expired during an outage");
     // With a wrong clock among the first nodes to return, no quorum may agree in time.
     let has_given_up = probes.times_reached(Probe::Mark(CLOCKS_DISAGREE)) > disagreements;
@@ -93,5 +100,20 @@ pub(crate) fn check_outage(cluster: &mut Cluster, clients: &Clients, probes: &Pr
         count("outages counted by TTLs");
     }
     cluster.wait_until_serving();
+    let unix_key = shape.has_mostly_right_clocks().then_some((&["PTTL", "outage/unix"][..], UNIX_TIME_ERROR_MAX));
+    let others = [&["PTTL", "outage/long"][..], &["HPTTL", "outage/hash", "FIELDS", "1", "f"]].map(|it| (it, ROUNDING));
+    for (command, error_max) in others.into_iter().chain(unix_key) {
+        let reply = eventually("a TTL is read", || cluster.supervise().and_then(|()| redis(command)));
+        let least = LONG.saturating_sub((os::now() - began) * shape.clock_percents.1 / 100 + error_max);
+        ensure!(millis_in(&reply) >= least.as_millis() as i64, "{command:?} is {reply:?}, but {least:?} must be left");
+    }
     Ok(())
+}
+
+fn millis_in(reply: &Reply) -> i64 {
+    match reply {
+        Reply::Int(millis) => *millis,
+        Reply::List(fields) => fields.first().map_or(-1, millis_in),
+        _ => -1,
+    }
 }
