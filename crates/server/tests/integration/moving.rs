@@ -170,6 +170,20 @@ fn overwrite_keeps_the_old_value_of_a_key_that_cannot_be_copied() {
 }
 
 #[test]
+fn overwrite_needs_no_room_for_two_copies_of_everything() {
+    require!(has_redis());
+    let ((mut source, _server), (mut target, _other)) = (start_redis(), start_redis());
+    let (port, _node) = start_node();
+    let fill = "for n = 1, 24 do redis.call('rpush', 'list' .. n, string.rep('x', 1000000)) end";
+    source.script(fill);
+    target.script(fill);
+    assert_eq!(import(&source.address, &port, &[]).0, 0);
+    target.run(&["CONFIG SET maxmemory 42mb"]);
+    let (code, _, err) = run(&["export", "redis", &target.address, "--from", &port.address, "--overwrite"]);
+    assert_eq!((code, target.query::<u64>("DBSIZE")), (0, 24), "{err}");
+}
+
+#[test]
 fn small_and_large_keys_move_in_and_back_out() {
     require!(has_redis());
     let ((mut source, _server), (port, _node), (mut back, _other)) = (start_redis(), start_node(), start_redis());

@@ -108,12 +108,13 @@ impl Loader {
             self.expired += 1;
             return Ok(());
         }
+        if let Existing::Replace(staging) = &mut self.existing {
+            staging.make_room(&mut self.target)?;
+        }
         let name = match &mut self.existing {
             Existing::Delete => self.push(key, request!["DEL", key.name.clone()]).map(|()| key.name.clone())?,
             // A single `SET` needs no staging.
-            Existing::Replace(staging) if kind != Kind::String || deadline.is_some() => {
-                staging.add(&mut self.target, key)?
-            }
+            Existing::Replace(staging) if kind != Kind::String || deadline.is_some() => staging.add(key),
             _ => key.name.clone(),
         };
         self.keys += 1;

@@ -138,5 +138,5 @@ pub(super) fn not_empty(name: &str, content: &str, advice: &str) -> Failure {
 
 /// Adds the state of the target to a failure in the middle of a move.
 pub(super) fn incomplete(failure: Failure) -> Failure {
-    failure.note("The copy is incomplete. Empty the target, and run the command again.")
+    failure.note("The copy is incomplete. Empty the target, or after --overwrite delete its *~coracle-copy:* keys, and run the command again.")
 }

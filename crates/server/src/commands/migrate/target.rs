@@ -99,6 +99,10 @@ pub(super) struct Target {
     databases: HashMap<u64, bool>,
     /// Keys that could not be copied, and have not been deleted yet.
     failed: HashSet<(u64, Bytes)>,
+    /// Keys whose [staged](super::staging) value has expired before it could replace the old one.
+    pub(super) expired: Vec<(u64, Bytes)>,
+    /// The size of all commands that have been queued.
+    pub(super) queued_bytes: usize,
     pub(super) differences: Differences,
 }
 
@@ -125,6 +129,8 @@ impl Target {
             may_checkpoint: None,
             databases: HashMap::new(),
             failed: HashSet::new(),
+            expired: Vec::new(),
+            queued_bytes: 0,
             differences: Differences::default(),
         })
     }
@@ -139,7 +145,8 @@ impl Target {
         };
         let overwrite =
             if may_overwrite { ". Or pass --overwrite to replace the keys with the same names" } else { "" };
-        let advice = format!("Check the address. To delete all its data, run FLUSHALL and FUNCTION FLUSH{overwrite}");
+        let clear = if self.is_coracle { "`coracle clear --all`" } else { "FLUSHALL" };
+        let advice = format!("Check the address. To delete all its data, run {clear} and FUNCTION FLUSH{overwrite}");
         Err(report::not_empty(&self.connection.server.name, &content, &advice))
     }
 
@@ -173,6 +180,7 @@ impl Target {
             self.send_batch()?;
         }
         self.batch.push(command);
+        self.queued_bytes = self.queued_bytes.wrapping_add(bytes);
         self.batch_weight += weight;
         Ok(())
     }
@@ -297,7 +305,10 @@ impl Target {
             // The checkpoint itself may have exceeded the limit or the quota.
             _ if has_checkpoint && (batch.len() == 1 || is_fatal(error)) => self.execute(batch, false),
             _ if is_fatal(error) => Err(self.connection.server.refused(b"a write", error)),
-            [command] if command.has_expired(error) => Ok(()),
+            [command] if command.has_expired(error) => {
+                self.expired.push((command.database, command.key().clone()));
+                Ok(())
+            }
             [command] => self.reject(command, error),
             _ => batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| self.execute(half, has_checkpoint)),
         }
@@ -349,7 +360,10 @@ impl Target {
     fn check(&mut self, command: &Command, reply: &Value) -> Outcome {
         match error_text(reply) {
             Some(error) if is_fatal(&error) => Err(self.connection.server.refused(&command.request[0], &error)),
-            Some(error) if command.has_expired(&error) => Ok(()),
+            Some(error) if command.has_expired(&error) => {
+                self.expired.push((command.database, command.key().clone()));
+                Ok(())
+            }
             Some(error) => self.reject(command, error),
             None if command.is_claim() && *reply == Value::Array(Vec::new()) => {
                 let problem = format!("pending ID {} not copied: its entry is gone", text::line(&command.request[5]));
