@@ -93,6 +93,17 @@ fn signals_reach_the_command_and_the_lock_stays_held() {
 }
 
 #[test]
+fn command_that_survives_a_signal_may_leave_a_daemon() {
+    let node = Served::start(&["--storage", "memory:"]);
+    let script = "trap 'exit 0' USR1; exec 3<&0; cat <&3 >/dev/null & echo $PPID; wait";
+    let (mut holder, parent) = Holder::start(&node, "", &LOCK, script);
+    holder.wait_for_handlers(&parent);
+    holder.signal(Signal::USR1);
+    // Waiting for the child would close the daemon's input.
+    wait_until("the lock is released", || holder.child.try_wait().unwrap().is_some());
+}
+
+#[test]
 fn hangup_under_nohup_ends_nothing() {
     let node = Served::start(&["--storage", "memory:"]);
     let (mut holder, pids) = Holder::start(&node, "trap '' HUP QUIT;", &LOCK, "echo $$ $PPID; read line");
