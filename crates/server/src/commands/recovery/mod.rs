@@ -60,12 +60,12 @@ impl RevisionArgs {
         self.revision.map(Revision)
     }
 
-    /// Warns if the default revision did not come from the clock, so another restore of this data would reuse it.
+    /// Warns if the default revision did not come from the clock, which may then be wrong.
     fn warn_if_repeatable(self, start: Revision) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         if self.revision.is_none() && u128::from(start.0) > now.as_micros() {
             out::message(format_args!(
-                "warning: revision {start} is ahead of this machine's clock, so restoring the same data again could reuse revisions; pass a higher --revision if you do"
+                "warning: revision {start} is ahead of this machine's clock. That is normal soon after another restore; otherwise check the clock, because a second restore could reuse revisions"
             ));
         }
     }
