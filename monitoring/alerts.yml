@@ -33,7 +33,7 @@ groups:
           summary: "{{ $labels.instance }} cannot serve requests"
           description: "`coracle status` and /health/ready show the reason."
       - alert: CoracleStalled
-        expr: sum without (severity) (coracle_problems{kind=~"commit-stalled|apply-stalled|storage-stalled|reads-failing|withdrawn"}) > 0
+        expr: sum without (severity) (coracle_problems{kind=~"commit-stalled|apply-stalled|storage-stalled|reads-failing|withdrawn|peers-missing"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
