@@ -129,7 +129,8 @@ async fn c02_writes_wait_for_a_majority_of_the_list_even_across_a_restart() {
 async fn c02_join_option_and_discovery_hold_writes_too() {
     let site = Site::new();
     site.run_trial(1).await;
-    for builder in [site.node(1).join([address(2)]), site.node(1).discover(watch::channel(Vec::new()).1, 3)] {
+    let discover = |expected| site.node(1).discover(watch::channel(Vec::new()).1, expected);
+    for builder in [site.node(1).join([address(2)]), discover(3), discover(0)] {
         let node = start(builder).await;
         expect_only_reads(&node).await;
         node.shutdown().await;
@@ -141,13 +142,16 @@ async fn c02_join_option_and_discovery_hold_writes_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn c02_new_machines_can_take_the_places_of_the_listed_ones() {
-    let site = Site::new();
-    site.run_trial(1).await;
-    let first = start(site.node(1).peers(list(3))).await;
-    let others = [site.join(8).await, site.join(9).await];
-    first.db().put("key", "value").await.unwrap();
-    for node in others.into_iter().chain([first]) {
-        node.shutdown().await;
+    for has_joined in [false, true] {
+        let site = Site::new();
+        site.run_trial(1).await;
+        let first = if has_joined { site.node(1).join([2, 3, 4].map(address)) } else { site.node(1).peers(list(3)) };
+        let first = start(first).await;
+        let others = [site.join(8).await, site.join(9).await];
+        first.db().put("key", "value").await.unwrap();
+        for node in others.into_iter().chain([first]) {
+            node.shutdown().await;
+        }
     }
 }
 

@@ -48,6 +48,8 @@ struct Unsettled {
     listed: BTreeMap<String, Option<NodeId>>,
     /// The number of nodes that discovery expects.
     discovered: usize,
+    /// Whether the list names only the members that this node once joined, so that it may have replaced one of them.
+    is_join_list: bool,
 }
 
 impl LoneCluster {
@@ -62,8 +64,14 @@ impl LoneCluster {
             return;
         }
         let listed = mode.listed_besides(own).iter().map(|address| (address.to_string(), None)).collect();
-        let discovered = if let BootstrapMode::Discover(nodes) = mode { nodes.founders } else { 0 };
-        let unsettled = Unsettled { origin, own: own.id, listed, discovered };
+        let discovered = match mode {
+            // A node that may only join expects at least one other.
+            BootstrapMode::Discover(nodes) if nodes.founders == 0 => 2,
+            BootstrapMode::Discover(nodes) => nodes.founders,
+            _ => 0,
+        };
+        let is_join_list = matches!(mode, BootstrapMode::Join(_));
+        let unsettled = Unsettled { origin, own: own.id, listed, discovered, is_join_list };
         self.holds_writes.store(!unsettled.listed.is_empty() || discovered > 1, Ordering::Relaxed);
         *self.unsettled.lock() = Some(unsettled);
     }
@@ -115,7 +123,8 @@ impl Unsettled {
             }
         }
         let listed = known.len() + unknown;
-        let is_list_met = 2 * known.intersection(members).count() > listed || members.len() >= listed;
+        let size = if self.is_join_list && listed > 3 { listed - 1 } else { listed };
+        let is_list_met = 2 * known.intersection(members).count() > listed || members.len() >= size;
         is_list_met && 2 * members.len() > self.discovered
     }
 }

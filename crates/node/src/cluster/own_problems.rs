@@ -164,7 +164,7 @@ pub(crate) fn replication_stalled() -> Problem {
 pub(crate) fn peers_missing() -> Problem {
     let cause =
         "this node accepts no writes: its cluster began with one member, and most of its listed peers have not joined";
-    let step = "Start them with empty storage and `--join`. To run this node alone, restart it without `--peers`, `--join` or `--bootstrap-expect`.";
+    let step = "Start them with empty storage and `--join`. To run this node alone, restart it without `--peers`, `--join` or `--discover`.";
     Problem::warning(ProblemKind::PeersMissing, cause, step)
 }
 
