@@ -104,7 +104,7 @@ pub(crate) struct Shape {
     pub(crate) log_entries_max: u64,
     /// The store's memory budget, from which that for clients is derived.
     pub(crate) memory_bytes: u64,
-    /// The slowest and the fastest clock, in percent of the normal speed. Unless both are 100, no two wall clocks agree.
+    /// The slowest and the fastest clock, in percent of the normal speed. Unless both are 100, no wall clocks agree.
     pub(crate) clock_percents: (u32, u32),
     /// Otherwise, the one host whose wall clock is wrong, if any.
     pub(crate) wrong_clock: Option<Host>,

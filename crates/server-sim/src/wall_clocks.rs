@@ -49,7 +49,7 @@ pub(crate) fn jump(shape: &Shape, host: Host, rng: &mut Rng) {
     os::set_wall_clock(host, error);
 }
 
-/// Stops all nodes for longer than some TTLs. The first reads must miss exactly those keys, and no lease may have ended.
+/// Stops all nodes for longer than some TTLs. The first reads must miss exactly those keys, and no lease may end.
 pub(crate) fn check_outage(cluster: &mut Cluster, clients: &Clients, probes: &Probes, rng: &mut Rng) -> Result<()> {
     let shape = cluster.shape.clone();
     let db = clients.level(APPLICATION, None);

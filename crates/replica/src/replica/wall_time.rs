@@ -60,8 +60,8 @@ impl WallTimes {
 }
 
 impl Replica {
-    /// Supplies the system time at `now`, in milliseconds since the Unix epoch. Call it before the first input, and then
-    /// a few times a second while the replica runs, so that it notices a clock that is set.
+    /// Supplies the system time at `now`, in milliseconds since the Unix epoch. Call it before the first input, and
+    /// then a few times a second while the replica runs, so that it notices a clock that is set.
     ///
     /// Without this, the replica has no say in the group's wall time, and writes none as leader.
     pub fn set_system_time(&mut self, now: Time, unix_millis: i64) {
