@@ -18,7 +18,7 @@ use super::{
     comparison, expiry, format,
     head::{KeyExpiry, StoredValue},
     layout, leases,
-    outages::Outages,
+    outages::{self, Outages},
     past::{deletions, history},
     snapshot, users,
 };
@@ -191,15 +191,15 @@ impl BackupSummary {
                 Some(&users::USER) => self.users += 1,
                 Some(&leases::LEASE) => {
                     let (id, lease) = leases::parse(row, value)?;
-                    // The time row precedes the leases.
+                    // The time precedes the outages, which precede the leases.
                     let deadline = self.outages.key_time(lease.deadline);
                     self.leases.insert(LeaseId(id), BackupLease { ttl: lease.ttl, deadline });
                 }
-                Some(&expiry::TIME) => {
-                    let (time, outages) = expiry::decode_time(value)?;
-                    self.time = outages.key_time(time);
-                    self.outages = outages;
+                Some(_) if row[..] == *outages::ROW => {
+                    self.outages = Outages::decode(value)?;
+                    self.time = self.outages.key_time(self.time);
                 }
+                Some(&expiry::TIME) => self.time = expiry::decode_time(value)?,
                 Some(&format::ROW) => self.format = format::decode(value)?.1,
                 _ => {}
             }

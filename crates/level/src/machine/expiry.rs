@@ -2,7 +2,7 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | time | `t` | version byte, log time as of the last time entry, and from format 20 on the [`Outages`] |
+//! | time | `t` | version byte, log time as of the last time entry |
 //! | expiring key | `e`, deadline, key | version byte |
 //! | summary, from format 9 on | `x` | version byte, number of expiring keys, and during a backlog the cost of those added since the last time entry |
 //!
@@ -35,7 +35,7 @@ use super::{
     head::{EXPIRING, KeyExpiry, ValueHead},
     layout::{self, FIRST_SCAN_ROWS, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
-    outages::Outages,
+    outages::{self, Outages},
     owners,
     transaction::{Changes, Fallible, Transaction},
     unknown_variant,
@@ -48,8 +48,6 @@ use crate::{
 
 /// Row kind for the log time.
 pub(super) const TIME: u8 = b't';
-/// Size of that row's value when it has a date.
-const TIME_ROW_BYTES: usize = 34;
 /// Row kind for the deadline index.
 pub(super) const EXPIRING_KEY: u8 = b'e';
 /// Row kind for the [`Summary`].
@@ -120,6 +118,7 @@ pub(super) struct Expiry {
     format: ClusterFormat,
     /// The summary as last written to the store.
     written: Option<Summary>,
+    written_outages: Outages,
     pub(super) leases: Leases,
 }
 
@@ -346,8 +345,9 @@ impl Table for Expiry {
     const MIRRORED_KINDS: &[u8] = &[TIME, SUMMARY, leases::LEASE, leases::LEASE_OWNER];
 
     fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
-        let (time, outages) = kv.get(&[TIME])?.map(|value| decode_time(&value)).transpose()?.unwrap_or_default();
+        let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
         let format = format::load(kv)?.0;
+        let outages = kv.get(outages::ROW)?.map(|value| Outages::decode(&value)).transpose()?.unwrap_or_default();
         let is_unlimited = format >= V0_1_2;
         let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
         if written.is_some() && !is_unlimited {
@@ -371,6 +371,7 @@ impl Table for Expiry {
             backlog: written.and_then(|summary| summary.backlog),
             format,
             written,
+            written_outages: outages,
             leases,
         };
         Ok(())
@@ -380,6 +381,9 @@ impl Table for Expiry {
         let summary = self.summary();
         if std::mem::replace(&mut self.written, summary) != summary {
             batch.set_table(|| (Bytes::from_static(&[SUMMARY]), summary.map(|summary| summary.row().1)));
+        }
+        if std::mem::replace(&mut self.written_outages, self.outages) != self.outages {
+            batch.set_table(|| (Bytes::from_static(outages::ROW), self.outages.row().map(|(_, value)| value)));
         }
     }
 
@@ -394,15 +398,14 @@ impl Table for Expiry {
     }
 
     fn rows(&self, _: ClusterFormat) -> impl Iterator<Item = Row> + Send + use<> {
-        let has_time = self.time > LogTime::ZERO || self.outages != Outages::default();
-        let time = has_time.then(|| time_row(self.time, self.outages));
-        time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())
+        let time = (self.time > LogTime::ZERO).then(|| time_row(self.time));
+        time.into_iter().chain(self.outages.row()).chain(self.summary().map(Summary::row)).chain(self.leases.rows())
     }
 
     fn check(row: &[u8], value: &Bytes, snapshot: SnapshotInfo) -> Result<Option<bool>> {
         Ok(Some(match row {
-            [TIME] if decode_time(value)?.1 == Outages::default() => true,
-            [TIME] => snapshot.since(V0_2_0, row, true)?,
+            [TIME] => decode_time(value).map(|_| true)?,
+            outages::ROW => snapshot.since(V0_2_0, row, Outages::decode(value).map(|_| true)?)?,
             [SUMMARY] => snapshot.since(V0_1_2, row, Summary::decode(value).map(|_| true)?)?,
             // From format 9 on, a client may choose any ID.
             [leases::LEASE, ..] => leases::parse(row, value)?.0 <= snapshot.revision || snapshot.format >= V0_1_2,
@@ -442,18 +445,13 @@ fn position(row: &[u8]) -> Result<(LogTime, Bytes)> {
     Ok((LogTime::from_millis(parse_numbered(row)?.0), Bytes::copy_from_slice(row)))
 }
 
-pub(super) fn time_row(time: LogTime, outages: Outages) -> (Bytes, Bytes) {
-    let mut value = Vec::with_capacity(TIME_ROW_BYTES);
-    value.put_u8(VERSION);
-    value.put_u64(time.as_millis());
-    outages.encode(&mut value);
-    (Bytes::from_static(&[TIME]), value.into())
+pub(super) fn time_row(time: LogTime) -> (Bytes, Bytes) {
+    (Bytes::from_static(&[TIME]), numbered_key(VERSION, time.as_millis(), &[]))
 }
 
-pub(super) fn decode_time(value: &[u8]) -> Result<(LogTime, Outages)> {
-    let mut rest = after_version(&[TIME], value, 8)?;
-    let time = LogTime::from_millis(rest.get_u64());
-    Ok((time, Outages::decode(rest).ok_or_else(|| damaged(&[TIME], "trailing bytes after the time"))?))
+pub(super) fn decode_time(value: &[u8]) -> Result<LogTime> {
+    let millis = after_version(&[TIME], value, 8)?.try_into().map(u64::from_be_bytes);
+    millis.map(LogTime::from_millis).map_err(|_| damaged(&[TIME], "trailing bytes after the time"))
 }
 
 /// Returns the index row key for a key with this expiry.
@@ -484,9 +482,9 @@ impl LevelMachine {
         match entry.log_time().filter(|_| self.format >= V0_1_1) {
             Some(time) if entry.is_light_time() => return self.apply_light_time(index, time),
             Some(time) => return self.apply_time(index, time, entry.wall_time().filter(|_| self.format >= V0_2_0)),
-            None if self.expiry.outages.interrupt() => self.write_outages(),
-            None => {}
+            None => self.expiry.outages.interrupt(),
         }
+        self.expiry.write(&mut self.batch);
         Ok(())
     }
 
@@ -494,13 +492,8 @@ impl LevelMachine {
     pub(super) fn end_outage(&mut self) {
         if self.expiry.outages.is_interrupted() {
             self.expiry.outages.forget_origin();
-            self.write_outages();
+            self.expiry.write(&mut self.batch);
         }
-    }
-
-    fn write_outages(&mut self) {
-        let (row, value) = time_row(self.expiry.time, self.expiry.outages);
-        self.batch.set_table(|| (row, Some(value)));
     }
 
     /// Applies the time entry at `index`: deletes expired keys, leases and pins, and collects garbage and hidden rows.
@@ -606,7 +599,7 @@ impl LevelMachine {
         if !self.batch.keeps_tables() {
             return Ok(());
         }
-        let (row, value) = time_row(time, self.expiry.outages);
+        let (row, value) = time_row(time);
         let mut make = |_: Option<&[u8]>, out: &mut Vec<u8>| {
             out.extend_from_slice(&value);
             true

@@ -39,7 +39,8 @@ pub fn rows(data: &[u8]) {
         7 => pins::parse(&pins::encode(1, LogTime::ZERO).0, row)
             .map(|(pinned, deadline)| pins::encode(pinned, deadline).1),
         8 => deletions::parse(b"g\0\0", row).map(|(number, revision, key)| deletions::encode(number, revision, key)),
-        9 => expiry::decode_time(row).map(|(time, outages)| expiry::time_row(time, outages).1),
+        9 if kind & 16 == 0 => expiry::decode_time(row).map(|time| expiry::time_row(time).1),
+        9 => super::outages::Outages::decode(row).map(|outages| outages.row().unwrap_or_default().1),
         10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
         12 => Size::decode(row).map(|size| size.row().1),
         13 => expiry::Summary::decode(row).map(|summary| summary.row().1),

@@ -5,8 +5,19 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{LogTime, WallTime};
+use coracle_storage::Result;
+
+use super::{
+    expiry::TIME,
+    layout::{VERSION, after_version, damaged},
+    tables::Row,
+};
+
+/// The row, from format 20 on. Earlier releases read the time row before the format, and would take a longer one for
+/// damage.
+pub(super) const ROW: &[u8] = &[TIME, b'o'];
 
 /// The counted outages, and the date from which the next one is counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,9 +51,9 @@ impl Outages {
         self.is_interrupted
     }
 
-    /// Records the first entry of a term. Returns whether that changes anything.
-    pub(super) fn interrupt(&mut self) -> bool {
-        self.origin.is_some() && !std::mem::replace(&mut self.is_interrupted, true)
+    /// Records the first entry of a term.
+    pub(super) fn interrupt(&mut self) {
+        self.is_interrupted = self.origin.is_some();
     }
 
     /// Gives up counting the current outage, because a command may start a TTL after it.
@@ -71,30 +82,29 @@ impl Outages {
         wall.shifted(-i64::try_from(self.key_time(time).as_millis()).unwrap_or(i64::MAX))
     }
 
-    /// Appends the end of the time row, which is empty before cluster format 20.
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        if self != Outages::default() {
-            out.put_u64(self.key_time(LogTime::ZERO).as_millis());
-        }
+    /// Returns the row, unless there is neither an outage nor a date.
+    pub(super) fn row(self) -> Option<Row> {
+        let mut value = vec![VERSION];
+        value.put_u64(self.key_time(LogTime::ZERO).as_millis());
         if let Some(origin) = self.origin {
-            out.put_i64(origin.earliest);
-            out.put_i64(origin.latest);
-            out.put_u8(self.is_interrupted.into());
+            value.put_i64(origin.earliest);
+            value.put_i64(origin.latest);
+            value.put_u8(self.is_interrupted.into());
         }
+        (self != Outages::default()).then(|| (Bytes::from_static(ROW), value.into()))
     }
 
-    /// Decodes the end of the time row, or returns `None` if it is invalid.
-    pub(super) fn decode(mut bytes: &[u8]) -> Option<Outages> {
-        if bytes.is_empty() {
-            return Some(Outages::default());
+    pub(super) fn decode(value: &[u8]) -> Result<Outages> {
+        let mut rest = after_version(ROW, value, 8)?;
+        let total = Duration::from_millis(rest.get_u64());
+        match rest {
+            [] if !total.is_zero() => Ok(Outages { total, ..Outages::default() }),
+            &[.., flag @ (0 | 1)] if rest.len() == 17 => {
+                let origin = Some(WallTime { earliest: rest.get_i64(), latest: rest.get_i64() });
+                Ok(Outages { total, origin, is_interrupted: flag == 1 })
+            }
+            _ => Err(damaged(ROW, "it has no valid date")),
         }
-        let total = Duration::from_millis(bytes.try_get_u64().ok()?);
-        if bytes.is_empty() {
-            return (!total.is_zero()).then_some(Outages { total, ..Outages::default() });
-        }
-        let origin = Some(WallTime { earliest: bytes.try_get_i64().ok()?, latest: bytes.try_get_i64().ok()? });
-        let [flag @ (0 | 1)] = bytes else { return None };
-        Some(Outages { total, origin, is_interrupted: *flag == 1 })
     }
 }
 
@@ -103,18 +113,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_row_keeps_its_encoding() {
+    fn row_keeps_its_encoding() {
         let origin = Some(WallTime { earliest: 2, latest: 3 });
         let dated = Outages { total: Duration::from_millis(1), origin, is_interrupted: true };
-        let bytes = b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01";
+        let bytes = b"\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01";
         let undated = Outages { total: dated.total, ..Outages::default() };
-        for (outages, bytes) in [(Outages::default(), &bytes[..0]), (undated, &bytes[..8]), (dated, &bytes[..])] {
-            let mut encoded = Vec::new();
-            outages.encode(&mut encoded);
-            assert_eq!((&encoded[..], Outages::decode(bytes)), (bytes, Some(outages)));
+        for (outages, bytes) in [(undated, &bytes[..9]), (dated, &bytes[..])] {
+            assert_eq!(outages.row().unwrap(), (Bytes::from_static(b"to"), Bytes::copy_from_slice(bytes)));
+            assert_eq!(Outages::decode(bytes).unwrap(), outages);
         }
-        for invalid in [&bytes[..7], &bytes[..24], &[0; 8], &[2; 25], &[0; 26]] {
-            assert_eq!(Outages::decode(invalid), None, "{invalid:?}");
+        assert_eq!(Outages::default().row(), None);
+        for invalid in [&bytes[..8], &bytes[..25], b"\x02\0\0\0\0\0\0\0\0", &[2; 26]] {
+            assert!(Outages::decode(invalid).is_err(), "{invalid:?}");
         }
     }
 }

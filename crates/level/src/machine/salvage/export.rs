@@ -29,7 +29,7 @@ use crate::{
         head::{KeyExpiry, ValueHead},
         layout::{self, DATA, RowScan, VERSION, numbered_key},
         leases::{self, LEASE, LEASE_OWNER, Lease},
-        outages::Outages,
+        outages::{self, Outages},
         owners::{self, OWNER},
         past::{deletions, history},
         size::{self, SIZE},
@@ -97,8 +97,8 @@ impl PartialState {
         let format_row = format::row(format.max(stored));
         let format =
             format_row.as_ref().map_or(Ok(ClusterFormat::V0_1_0), |(_, it)| format::decode(it).map(|it| it.0))?;
-        let (stored_time, outages) =
-            self.known(&[expiry::TIME])?.map(|it| expiry::decode_time(&it)).transpose()?.unwrap_or_default();
+        let stored_time = self.known(&[expiry::TIME])?.map_or(Ok(LogTime::ZERO), |it| expiry::decode_time(&it))?;
+        let outages = self.known(outages::ROW)?.map(|it| Outages::decode(&it)).transpose()?.unwrap_or_default();
         let (leases, losses, writer, out, rows) = Default::default();
         let mut export = Export {
             state: self,
@@ -251,8 +251,8 @@ impl Export<'_> {
             self.losses.tables.push("leases");
         }
         let summary = Summary::of_keys(self.expiring_keys).filter(|_| has_counts).map(Summary::row);
-        let time = self.time.map(|time| expiry::time_row(time, self.outages));
-        time.into_iter().chain(summary).try_for_each(|row| self.add(row))?;
+        let time = self.time.map(expiry::time_row);
+        time.into_iter().chain(self.outages.row()).chain(summary).try_for_each(|row| self.add(row))?;
         for (id, lease) in std::mem::take(&mut self.leases) {
             self.add((leases::row_key(id), lease.encode(has_counts)))?;
             let [chosen, plain] = [LEASE_OWNER, OWNER].map(|kind| numbered_key(kind, id, &[]));
