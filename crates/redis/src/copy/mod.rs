@@ -256,13 +256,17 @@ impl Collection {
 
     /// Returns a row's value with its deadline, if it holds one, replaced by the time that remains after `log_time`.
     pub fn with_relative_deadline(&self, row: &[u8], value: Bytes, log_time: Duration) -> Bytes {
-        let Some(index) = self.index_prefix().filter(|_| self.has_deadlines()) else { return value };
-        let row = self.at_home(self.placement().as_ref(), row).unwrap_or_default();
-        let is_deadline = row.strip_prefix(&index[..]).is_some_and(|it| it.starts_with(BY_FIELD));
-        match hash::decode_deadline(&value).filter(|_| is_deadline) {
+        match self.deadline_in(row, &value) {
             Some(deadline) => hash::encode_deadline(deadline.saturating_sub(log_time)).to_vec().into(),
             None => value,
         }
+    }
+
+    /// Returns a hash field's deadline, if this is the one row that holds it.
+    pub fn deadline_in(&self, row: &[u8], value: &[u8]) -> Option<Duration> {
+        let index = self.index_prefix().filter(|_| self.has_deadlines())?;
+        let row = self.at_home(self.placement().as_ref(), row)?;
+        hash::decode_deadline(value).filter(|_| row.strip_prefix(&index[..]).is_some_and(|it| it.starts_with(BY_FIELD)))
     }
 }
 

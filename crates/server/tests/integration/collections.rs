@@ -160,6 +160,21 @@ fn restore_of_some_keys_keeps_existing_ones_unless_told_otherwise() {
 }
 
 #[test]
+fn restore_replaces_no_key_with_a_hash_whose_fields_have_expired() {
+    let mut store = Store::start();
+    let folder = tempfile::tempdir().unwrap();
+    let backup = path(folder.path(), "backup");
+    store.run(&["HSETEX app:gone EX 2 FIELDS 1 a 1", "HSETEX app:half EX 2 FIELDS 1 a 1", "HSET app:half b 2"]);
+    store.run(&["SET clock 1 PX 2200"]);
+    store.node.ok(&["backup", &backup]);
+    coracle_wait::wait_until("the fields expire", || store.query::<i64>("EXISTS clock") == 0);
+    store.run(&["HSET app:gone live data", "DEL app:half"]);
+    store.node.ok(&["restore", &backup, "--only", "app:", "--overwrite"]);
+    assert_eq!(store.words("HKEYS app:gone"), "live");
+    assert_eq!(store.words("HMGET app:half b"), "2");
+}
+
+#[test]
 fn restore_of_some_keys_reaches_another_database_only_by_its_prefix() {
     let mut store = Store::start();
     let folder = tempfile::tempdir().unwrap();

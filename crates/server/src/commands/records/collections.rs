@@ -231,7 +231,8 @@ impl<'a> CollectionWriter<'a> {
         let count = elements.iter().map(|range| self.spool.count(range)).sum::<Outcome<u64>>()?;
         let missing = collection.recorded_len(&summary).map_or(0, |len| len.saturating_sub(count));
         let lacks_elements = count == 0 && missing == 0 && !collection.may_be_empty();
-        if lacks_elements && self.is_input_complete {
+        // A hash without live fields does not exist, and must not replace a key.
+        if self.is_input_complete && (lacks_elements || count > 0 && self.expired_fields(&collection)? == count) {
             return Ok(None);
         }
         let copier = Copier::new(collection.clone(), self.prefix, destination);
@@ -256,6 +257,20 @@ impl<'a> CollectionWriter<'a> {
         }
         let expiry = ttl.map_or(Expiry::Never, Expiry::After);
         Ok(Some(Transfer { source: collection, copier, expiry, line, rows: Vec::new(), rest, failure }))
+    }
+
+    /// Counts a hash's fields whose TTLs have ended.
+    fn expired_fields(&self, hash: &Collection) -> Outcome<u64> {
+        let mut rest = hash.index().filter(|_| hash.has_deadlines()).map_or_else(Vec::new, |index| hash.parts(index));
+        let mut expired = 0;
+        while let Some(mut range) = rest.pop() {
+            for (row, value) in self.spool.rows(&range, PART_ROWS, PART_BYTES)? {
+                expired += u64::from(hash.deadline_in(&row, &value).is_some_and(|it| it <= self.input_time));
+                range.from = Bound::Excluded(row);
+            }
+            self.add_unless_empty(&mut rest, range)?;
+        }
+        Ok(expired)
     }
 
     fn add_unless_empty(&self, ranges: &mut Vec<KeyRange>, range: KeyRange) -> Outcome {
