@@ -128,7 +128,7 @@ async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
         if status.is_ok() {
             return Err(Failure::new(Code::Refused, format!("the node at {endpoint} already belongs to a cluster"))
                 .hint(
-                    "The nodes in its --peers become members once they reach it. Add any others with `coracle join`.",
+                    "The nodes that bootstrapped with it become members once they reach it. Start any others, also after a restore, with empty storage and --join.",
                 ));
         }
         if is_waiting {
