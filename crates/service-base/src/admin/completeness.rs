@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle::{
     Node, NodeRole, Problem, ProblemKind,
-    core::Index,
+    core::{Index, Withdrawal},
     internal::StoreState,
     level::{Error, ReadAt, Result, wire::is_user_command},
 };
@@ -224,6 +224,8 @@ fn has_replayed(node: &Node) -> bool {
         && status.membership.node(status.id).is_some()
         && (status.leader.is_none() || status.membership_index <= status.commit_index);
     // A node that bootstraps the cluster writes the first entry itself, so that entry says nothing about what the
-    // cluster has done since.
-    has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(Index(2))
+    // cluster has done since. The exception is an only member that has withdrawn, which may never write another.
+    let is_alone = matches!(node.withdrawal(), Some(Withdrawal::AddressInOtherCluster { .. }));
+    let first = if is_alone { Index::ZERO } else { Index(2) };
+    has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(first)
 }
