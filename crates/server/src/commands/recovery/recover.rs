@@ -97,7 +97,8 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     // The credentials are read once: they may come from a pipe.
     let options = connect::survey_options(cluster)?;
     let others = check_others(cluster, &options, &survey).await?;
-    let node = args.loss.check(node, &url)?;
+    // Without --yes, the operator reads the warning before confirming.
+    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node, &url)?;
     if !cluster.json {
         out::line(survey.table(&others))?;
         out::line(survey.explain(&others))?;
