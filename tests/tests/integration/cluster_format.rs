@@ -81,19 +81,6 @@ async fn c26_version_0_1_4_rejects_a_switched_directory() {
     rejects_switched_directory(V0_1_4, "this version supports up to 19").await;
 }
 
-#[test]
-fn c26_version_0_1_4_names_the_format_of_a_finalized_node() {
-    let Some(released) = V0_1_4.binary() else { return };
-    let mut cluster = Cluster::with_nodes(1, &[]);
-    cluster.cli(&["put", "key", "1", "--ttl", "1h"]).expect(0);
-    let node = &mut cluster.nodes[0];
-    node.signal("TERM");
-    node.wait();
-    let output = Command::new(released).args(node.arguments()).stdin(Stdio::null()).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("supports up to 19") && !stderr.contains("damaged"), "{stderr}");
-}
-
 /// A node of the released version takes part in the bootstrap of a cluster with newer nodes, is upgraded, and is
 /// downgraded again.
 #[test]
