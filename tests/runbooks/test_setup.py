@@ -31,6 +31,18 @@ def test_bootstrap_without_a_missing_peer(site: Site) -> None:
     site.check(NODES[:2])
 
 
+def test_bootstrap_alone(site: Site) -> None:
+    host = NODES[0]
+    site.run(MANUAL["clustering.md#clustering"].block())
+    site.install(host)
+    without_peers = MANUAL["clustering.md#bootstrap-a-cluster"].block().split("\\")[0]
+    site.spawn(without_peers, on=host)
+    until("the node waits", lambda: "bootstrap --alone" in site.log(host))
+    site.run(MANUAL["clustering.md#start-with-a-single-node"].block())
+    site.run(f"export CORACLE_ENDPOINTS={host}:9590")
+    site.check([host])
+
+
 def test_discovery(site: Site) -> None:
     bootstrap = "clustering.md#discovery"
     serve(site, bootstrap, NODES)
