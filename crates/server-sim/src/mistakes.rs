@@ -49,7 +49,13 @@ fn leave_beside_failure(cluster: &mut Cluster, clients: &Clients, rng: &mut Rng)
     let running: Vec<Host> = (1..=shape.nodes).filter(|host| !failed.contains(host)).collect();
     let leaving = grpc_address(pick(rng, &running)).to_string();
     let admin = clients.native(ADMIN, Some(leader));
-    let members = eventually("members are listed", || Ok(clients.block_on(admin.members())?.members));
+    // While a replaced node is still a learner, the failed nodes alone could be half of the voters.
+    let members = eventually("all nodes are voters", || {
+        let members = clients.block_on(admin.members())?.members;
+        let voters = members.iter().filter(|member| member.role == "voter").count();
+        ensure!(voters == usize::from(shape.nodes), "the members are {members:?}");
+        Ok(members)
+    });
     let member = members.iter().find(|member| member.client_address == leaving).context("a node is not a member")?;
     note(format_args!("kill {failed:?}, and remove {leaving} through n{leader}"));
     count("removals beside a failure");
