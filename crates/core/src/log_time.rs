@@ -209,7 +209,8 @@ mod tests {
 
     #[test]
     fn dated_time_entry_holds_both_ends_of_the_wall_time() {
-        let (time, wall) = (LogTime::from_millis(3), WallTime { earliest: 0x0405, latest: 0x0406 });
+        let time = LogTime::from_millis(3);
+        let wall = WallTime { earliest: 0x0405, latest: 0x0406 };
         let dated = Entry::dated_time(time, wall);
         assert_eq!(dated.data, b"\0\0\0\0\0\0\0\x03\x02\0\0\0\0\0\0\x04\x05\0\0\0\0\0\0\x04\x06"[..]);
         assert_eq!((dated.log_time(), dated.wall_time(), dated.is_light_time()), (Some(time), Some(wall), false));

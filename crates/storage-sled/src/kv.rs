@@ -70,7 +70,7 @@ struct Memory {
     next_value: u64,
 }
 
-/// Where a scan found a key's value.
+/// The source of a scanned key's value.
 enum Found<'a> {
     Pending(&'a Bytes),
     Row(IVec),

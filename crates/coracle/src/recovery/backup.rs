@@ -48,7 +48,7 @@ pub enum BackupError {
     Occupied {
         /// The destination.
         path: PathBuf,
-        /// What it holds.
+        /// A description of its contents.
         reason: String,
     },
 }

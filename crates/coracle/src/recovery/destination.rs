@@ -18,7 +18,7 @@ use super::{
 /// Enough bytes to recognize either backup format.
 const MAGIC_BYTES_MAX: u64 = 8;
 
-/// What a path holds before it is written.
+/// An output path's existing contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
     /// Nothing, or an empty file such as `mktemp` creates.

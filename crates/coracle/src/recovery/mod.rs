@@ -256,7 +256,8 @@ mod tests {
 
     #[test]
     fn later_restore_of_a_backup_starts_higher_however_often_its_cluster_was_just_restored() {
-        let (now, second) = (1_800_000_000_000_000, 1_000_000);
+        let now = 1_800_000_000_000_000;
+        let second = 1_000_000;
         let mut backup = 122;
         for restores in 0..5 {
             for at in (0..200).map(|minutes| now + minutes * 60 * second) {

@@ -136,7 +136,8 @@ mod tests {
     fn c41_wrong_local_clock_does_not_move_unix_deadlines() {
         // In the last case, this node's clock has widened the interval.
         for agreed in [agreed(HOUR), agreed(-HOUR), (agreed(-4000).0, agreed(0).1)] {
-            let (clock, now) = (Clock::default(), unix_millis());
+            let clock = Clock::default();
+            let now = unix_millis();
             let reading = ClockReading { log_time: LOG_TIME, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
             assert_eq!(clock.safe_log_start(LOG_TIME, Some(reading), Some(agreed)), agreed.0);
             assert_eq!(clock.unix_millis(LOG_TIME, Some(agreed)), agreed.0 + millis(LOG_TIME));

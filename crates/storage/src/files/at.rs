@@ -8,7 +8,7 @@ pub(super) use unix::{At, Handle};
 #[cfg(windows)]
 pub(super) use windows::{At, Handle, options};
 
-/// How to open a file. New files are accessible only to their owner.
+/// The mode for opening a file. New files are accessible only to their owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Access {
@@ -26,7 +26,7 @@ pub enum Access {
     Truncate,
 }
 
-/// What a name refers to.
+/// A directory entry's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     File { len: u64 },
