@@ -37,7 +37,7 @@ pub enum ClusterFormat {
     /// Adds [dated time entries](crate::Entry::dated_time). In the key-value store, TTLs count outages and may exceed
     /// ten years, and keyspace events are disabled by default. This format is a draft, whose number changes whenever
     /// its contents do.
-    V0_2_0 = 20,
+    V0_2_0 = 21,
 }
 
 impl ClusterFormat {
@@ -53,7 +53,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
-            20 => Some(ClusterFormat::V0_2_0),
+            21 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }

@@ -144,7 +144,7 @@ impl Entry {
         Entry { kind: EntryKind::Noop, data: [&time.0.to_be_bytes()[..], &[LIGHT]].concat().into() }
     }
 
-    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 20.
+    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 21.
     pub fn dated_time(time: LogTime, wall: WallTime) -> Entry {
         let data = [&time.0.to_be_bytes()[..], &[DATED], &wall.earliest.to_be_bytes(), &wall.latest.to_be_bytes()];
         Entry { kind: EntryKind::Noop, data: data.concat().into() }

@@ -126,7 +126,7 @@ fn c41_backup_counts_its_age_when_it_is_restored_or_read() {
 }
 
 #[test]
-fn c26_ttl_above_ten_years_needs_format_20() {
+fn c26_ttl_above_ten_years_needs_format_21() {
     let century = Duration::from_secs(100 * 365 * 86_400);
     let put = || vec![Step::Put { key: key("long"), value: key("v"), expiry: Expiry::After(century) }];
     let refused = transact(&mut store(19, Entry::time(LogTime::ZERO)), put());
