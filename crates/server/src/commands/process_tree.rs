@@ -81,8 +81,8 @@ impl ProcessTree {
     }
 
     fn send(&self, signal: Signal, pids: &[Pid]) -> bool {
-        // A command that survives a request to reload was not interrupted.
-        self.is_signaled.fetch_or([Signal::TERM, Signal::KILL].contains(&signal), Ordering::Relaxed);
+        // A script may exit from its handler of any signal, with any code, and leave its workers running.
+        self.is_signaled.store(true, Ordering::Relaxed);
         let pids = pids.iter().filter_map(|pid| process::Pid::from_raw(pid.as_u32().cast_signed()));
         // A process may have just exited, or belong to another user.
         pids.filter(|pid| kill_process(*pid, signal).is_ok()).count() > 0

@@ -93,14 +93,20 @@ fn signals_reach_the_command_and_the_lock_stays_held() {
 }
 
 #[test]
-fn command_that_survives_a_signal_may_leave_a_daemon() {
+fn lock_stays_held_for_the_workers_of_a_command_that_exits_on_a_signal() {
     let node = Served::start(&["--storage", "memory:"]);
-    let script = "trap 'exit 0' USR1; exec 3<&0; cat <&3 >/dev/null & echo $PPID; wait";
-    let (mut holder, parent) = Holder::start(&node, "", &LOCK, script);
+    // The worker outlives its script, and then waits in vain for the lock.
+    let coracle = format!("{} --endpoints {}", env!("CARGO_BIN_EXE_coracle"), node.api);
+    let script = format!(
+        "trap 'exit 0' HUP; (while kill -0 $$; do sleep 0.1; done 2>/dev/null
+        timeout 2 {coracle} {} -- true 2>/dev/null && echo free || echo held) & echo $PPID; wait",
+        LOCK.join(" ")
+    );
+    let (mut holder, parent) = Holder::start(&node, "", &LOCK, &script);
     holder.wait_for_handlers(&parent);
-    holder.signal(Signal::USR1);
-    // Waiting for the child would close the daemon's input.
-    wait_until("the lock is released", || holder.child.try_wait().unwrap().is_some());
+    holder.signal(Signal::HUP);
+    assert_eq!(holder.line(), "held");
+    assert!(holder.child.wait().unwrap().success());
 }
 
 #[test]
