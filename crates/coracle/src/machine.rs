@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{GroupId, Index, NodeId};
+use coracle_core::{ClusterFormat, ConfigError, FORMAT_MAX, GroupId, Index, NodeId};
 use coracle_level::{
     internal::{ComparisonFeed, SizeFeed},
     machine::{Feeds, LevelMachine, LevelOptions},
@@ -84,8 +84,18 @@ impl Machine {
         let options = LevelOptions { limits, ..LevelOptions::default() };
         match custom {
             Some(custom) => Ok(custom),
-            None => Ok(Machine::new(open_key_value_store(&store.kv(group)?, options)?)),
+            None => open_key_value_store(&store.kv(group)?, options).map(Machine::new).map_err(|it| explain(it, store)),
         }
+    }
+}
+
+/// Blames a failure to open the key-value store on the data's cluster format, if this version does not support it.
+fn explain(error: StorageError, store: &dyn Store) -> BuildError {
+    match store.identity().ok().flatten().map(|identity| identity.format()) {
+        Some(format) if ClusterFormat::is_unsupported(format) => {
+            Configuration::from(ConfigError::Format { format, supported: FORMAT_MAX }).into()
+        }
+        _ => error.into(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Finds the state machine that owns a group's data (C28).
 
-use coracle_core::{EntryKind, FORMAT_MAX, GroupId, Index, LogRead, SnapshotMeta};
+use coracle_core::{ClusterFormat, EntryKind, GroupId, Index, LogRead, SnapshotMeta};
 use coracle_level::machine::LevelMachine;
 use coracle_node::recorded_machine;
 use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, StateMachine, Store};
@@ -33,7 +33,7 @@ pub(crate) fn find(
         _ => {}
     }
     // Startup refuses such stores with a more specific error.
-    if store.identity()?.is_none_or(|identity| identity.format() > FORMAT_MAX) {
+    if store.identity()?.is_none_or(|identity| ClusterFormat::is_unsupported(identity.format())) {
         return Ok(None);
     }
     let (_, recovered) = read?;

@@ -58,6 +58,12 @@ impl ClusterFormat {
         }
     }
 
+    /// Returns whether a number belongs to a later version, or to a draft that has been replaced. An identity may hold
+    /// any other number, even one that no release writes, to lock out older versions.
+    pub const fn is_unsupported(number: u32) -> bool {
+        number > ClusterFormat::V0_1_4.number() && ClusterFormat::of(number).is_none()
+    }
+
     /// Returns the latest format whose number is at most `number`, or else the first format.
     pub fn at_most(number: u32) -> ClusterFormat {
         let mut known = (1..=number.min(FORMAT_MAX)).rev().filter_map(ClusterFormat::of);

@@ -146,7 +146,7 @@ pub(crate) async fn start_group(
     let group = options.group;
     let supported = options.replica.format_max;
     let format = resources.identity.format();
-    if format > supported {
+    if format > supported || format < supported && ClusterFormat::is_unsupported(format) {
         return Err(Configuration::from(ConfigError::Format { format, supported }).into());
     }
     let deletion = read_deletion(&process, &resources, group).await?;

@@ -42,7 +42,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use coracle_core::{FORMAT_MAX, GroupId, Index};
+use coracle_core::{ClusterFormat, ConfigError, FORMAT_MAX, GroupId, Index};
 use coracle_level::Revision;
 use coracle_storage::StorageError;
 
@@ -102,7 +102,7 @@ pub enum RecoveryError {
         place: String,
     },
     /// A newer or unreleased version wrote the data.
-    #[error("unsupported cluster format {found}: this version supports up to {supported}")]
+    #[error("{}", ConfigError::Format { format: *found, supported: *supported })]
     Format {
         /// The data's format.
         found: u32,
@@ -222,7 +222,10 @@ fn skipped_revisions(Revision(backup): Revision, micros: u64) -> u64 {
 }
 
 fn check_format(found: u32) -> Result<(), RecoveryError> {
-    if found <= FORMAT_MAX { Ok(()) } else { Err(RecoveryError::Format { found, supported: FORMAT_MAX }) }
+    if ClusterFormat::is_unsupported(found) {
+        return Err(RecoveryError::Format { found, supported: FORMAT_MAX });
+    }
+    Ok(())
 }
 
 /// Returns a random ID. The minimum and maximum values are reserved.

@@ -119,7 +119,7 @@ fn c26_cluster_format_follows_the_log() {
 
 #[test]
 fn c26_format_that_no_release_writes_is_refused_everywhere() {
-    for number in [2, 4, 5, 6, 7, 10, 11, 12, 13, 14] {
+    for number in (2..coracle_core::FORMAT_MAX).filter(|number| coracle_core::ClusterFormat::of(*number).is_none()) {
         let is_refusal = |error: coracle_storage::StorageError| {
             !error.is_damage() && error.to_string().contains(&format!("unsupported cluster format {number}"))
         };
