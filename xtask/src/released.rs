@@ -80,21 +80,30 @@ impl Release {
         Ok(result)
     }
 
-    /// Returns the path of this version's binary, building it on first use.
+    /// Returns the programs that mixed-version tests run.
+    fn programs(self) -> &'static [&'static str] {
+        if self == Release::V0_1_4 { &["coracle", "orders"] } else { &["coracle"] }
+    }
+
+    /// Returns the path of this version's binary, building it on first use. Its other programs lie beside it.
     pub(crate) fn binary(self) -> Result<PathBuf> {
-        let binary = self.folder().join(format!("coracle{EXE_SUFFIX}"));
-        if !binary.is_file() {
+        let path = |program: &str| self.folder().join(format!("{program}{EXE_SUFFIX}"));
+        if !self.programs().iter().all(|program| path(program).is_file()) {
             eprintln!("== building coracle {self}");
             self.with_source(|source| {
-                let built = executable_of(&mut build_command(source)?, "coracle")?;
-                fs::rename(&built, &binary).with_context(|| format!("could not move {}", built.display()))
+                let mut build = build_command(source)?;
+                build.args(self.programs().iter().flat_map(|program| ["--bin", program]));
+                self.programs().iter().try_for_each(|program| {
+                    let built = executable_of(&mut build, program)?;
+                    fs::rename(&built, path(program)).with_context(|| format!("could not move {}", built.display()))
+                })
             })?;
         }
-        Ok(binary)
+        Ok(path("coracle"))
     }
 }
 
-/// Returns a command that builds the server in `source`, and reuses the third-party crates of the test build.
+/// Returns a command that builds programs in `source`, and reuses the third-party crates of the test build.
 fn build_command(source: &Path) -> Result<Command> {
     // Cargo reuses a crate only with the same features. Those of the tests come from the whole workspace and from
     // dev-dependencies, which count only if a test or an example is built too.
@@ -102,7 +111,7 @@ fn build_command(source: &Path) -> Result<Command> {
     fs::create_dir_all(&examples)?;
     fs::write(examples.join("empty.rs"), "//! Enables dev-dependencies.\nfn main() {}\n")?;
     let mut build = cargo();
-    build.current_dir(source).args(["build", "--locked", "--workspace", "--bin", "coracle", "--example", "empty"]);
+    build.current_dir(source).args(["build", "--locked", "--workspace", "--example", "empty"]);
     // Only intermediate files are shared, so `target/debug/coracle` remains the current version.
     build.env("CARGO_BUILD_BUILD_DIR", root().join("target")).arg("--target-dir").arg(source.join("target"));
     build.args(["--config=profile.dev.debug=false", "--config=profile.dev.incremental=false"]);

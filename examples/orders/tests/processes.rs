@@ -1,10 +1,11 @@
-//! Remote workers place orders through leader kills, a member replacement, a rolling upgrade and a restore.
+//! Remote workers place orders through leader kills, a member replacement, a rolling upgrade and a restore, and
+//! through an upgrade of Coracle.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command as Program,
     sync::{
         Arc,
@@ -20,7 +21,7 @@ use coracle::{
     typed::{ApplyContext, RemoteHandle, TypedError, TypedMachine},
 };
 use coracle_test_kit::{ports, process::Process};
-use coracle_test_scope::{require, runs_long_tests};
+use coracle_test_scope::{require, runs_long_tests, skip};
 use orders::{Command, Member, NAME, Orders, Query, Release};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,8 @@ use tokio::{
 const PATIENCE: Duration = Duration::from_secs(180);
 /// Holds a member's arguments, one per line, if this process is to run the second release.
 const SECOND_RELEASE: &str = "ORDERS_SECOND_RELEASE";
+/// Starts the IDs of the orders that a separate program places.
+const PROGRAM_PREFIX: &str = "program";
 
 /// Has a higher version, but leaves the workers' command as it is.
 #[derive(Default, Serialize, Deserialize)]
@@ -64,6 +67,8 @@ impl TypedMachine for Second {
 impl Release for Second {}
 
 struct Cluster {
+    /// The first release's program.
+    program: PathBuf,
     folder: PathBuf,
     peers: Vec<String>,
     endpoints: Vec<String>,
@@ -78,7 +83,8 @@ impl Cluster {
         let ports = ports::several(6).unwrap();
         let peers = ports[..3].iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
         let endpoints = ports[3..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        Cluster { folder, peers, endpoints, relay: relay.to_owned(), processes: BTreeMap::new(), starts: 0 }
+        let program = env!("CARGO_BIN_EXE_orders").into();
+        Cluster { program, folder, peers, endpoints, relay: relay.to_owned(), processes: BTreeMap::new(), starts: 0 }
     }
 
     fn directory(&self, at: usize) -> PathBuf {
@@ -90,7 +96,7 @@ impl Cluster {
         self.kill(at);
         let directory = self.directory(at).display().to_string();
         let arguments = [&[&*directory, &self.peers[at], &self.endpoints[at], &self.relay], option].concat();
-        let mut program = Program::new(env!("CARGO_BIN_EXE_orders"));
+        let mut program = Program::new(&self.program);
         program.arg("serve").args(&arguments);
         if release == 2 {
             program = Program::new(env::current_exe().unwrap());
@@ -187,15 +193,46 @@ impl Workers {
         workers
     }
 
+    /// Adds a worker that runs `program` for each order, through any member. Only acknowledged orders are recorded.
+    fn add_program(&mut self, program: &Path, cluster: &Cluster) {
+        let program = program.to_owned();
+        let endpoints = cluster.endpoints.clone();
+        let acknowledged = self.acknowledged.clone();
+        let is_done = self.is_done.clone();
+        self.tasks.spawn_blocking(move || {
+            let turns = endpoints.iter().cycle().enumerate();
+            for (number, endpoint) in turns.take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let id = format!("{PROGRAM_PREFIX}-{number}");
+                let output = Program::new(&program).args(["place", endpoint, &id, "a paddle"]).output().unwrap();
+                if output.status.success() {
+                    assert_eq!(output.stdout, b"placed\n", "{id} was applied twice");
+                    acknowledged.lock().insert(id);
+                }
+            }
+        });
+    }
+
+    async fn progress_of_program(&self) {
+        let count = || self.acknowledged.lock().iter().filter(|id| id.starts_with(PROGRAM_PREFIX)).count();
+        let goal = count() + 5;
+        wait_for("more orders from the program", async || (count() >= goal).then_some(())).await;
+    }
+
     async fn progress(&self) {
         let goal = self.acknowledged.lock().len() + 20;
         wait_for("more orders", async || (self.acknowledged.lock().len() >= goal).then_some(())).await;
     }
 
-    async fn finish(self) -> BTreeSet<String> {
+    async fn finish(mut self) -> BTreeSet<String> {
         self.is_done.store(true, Ordering::Relaxed);
-        self.tasks.join_all().await;
+        std::mem::take(&mut self.tasks).join_all().await;
         self.acknowledged.lock().clone()
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.is_done.store(true, Ordering::Relaxed);
     }
 }
 
@@ -279,4 +316,43 @@ async fn no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_r
     let restored = confirmed_orders(&cluster, &mails).await;
     assert!(before_backup.is_subset(&restored) && after_restore.is_subset(&restored));
     assert!(restored.is_subset(&(&acknowledged | &after_restore)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_order_counts_once_through_an_upgrade_from_0_1_4() {
+    require!(runs_long_tests());
+    let Some(server) = env::var_os("CORACLE_BIN_0_1_4") else {
+        return skip("0.1.4", "CORACLE_BIN_0_1_4 is not set; `cargo xtask released 0.1.4` builds the binary");
+    };
+    let released = Path::new(&server).with_file_name(format!("orders{}", env::consts::EXE_SUFFIX));
+    let folder = tempfile::tempdir().unwrap();
+    let mails = Ids::default();
+    let mut cluster = Cluster::new(folder.path().join("cluster"), &relay(mails.clone()).await);
+    let current = std::mem::replace(&mut cluster.program, released.clone());
+    let peers = cluster.peers.join(",");
+    let peers = ["--peers", &peers];
+    (0..3).for_each(|at| cluster.start(at, 1, &peers));
+    cluster.settle().await;
+    Level::new(Arc::new(cluster.client())).put("mail/signature", "The boatyard").await.unwrap();
+    let mut workers = Workers::start(&cluster, "current");
+    workers.add_program(&released, &cluster);
+
+    cluster.program = current;
+    // The second round starts each member from the state that it has adopted.
+    for at in [0, 1, 2, 0, 1, 2] {
+        workers.progress().await;
+        workers.progress_of_program().await;
+        cluster.start(at, 1, &peers);
+        cluster.settle().await;
+    }
+    workers.progress_of_program().await;
+    let acknowledged = workers.finish().await;
+    let found = confirmed_orders(&cluster, &mails).await;
+    assert!(acknowledged.is_subset(&found), "lost: {:?}", &acknowledged - &found);
+    // The program gives up if its member is killed, and its order may still take effect.
+    assert!(found.difference(&acknowledged).all(|id| id.starts_with(PROGRAM_PREFIX)));
+    for endpoint in &cluster.endpoints {
+        assert_eq!(cluster.client().status(endpoint).await.unwrap().format, coracle::core::FORMAT_MAX);
+    }
+    assert_eq!(cluster.client().verify(false).await.unwrap().verdict, "agreed");
 }
