@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 use crate::{
     addresses::{Addresses, Listener, Transports},
-    application::journal,
+    application,
     clients::{ADMIN, Clients, eventually},
     node::{self, Arguments, Control, DATA, StartMode, grpc_address},
     os::{self, Disk, Host, ProcessId},
@@ -282,7 +282,7 @@ impl Cluster {
             return Ok(());
         }
         // A group that was shut down on a hung disk can only restart in a new process.
-        if journal::was_shut_down_on_hung_disk(host) && reason.contains("storage operations still pending") {
+        if application::was_shut_down_on_hung_disk(host) && reason.contains("storage operations still pending") {
             count("nodes stopped by a hung disk");
             return Ok(());
         }

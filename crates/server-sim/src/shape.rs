@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The workloads that use the embedded application.
-pub(crate) const IN_APPLICATION: [Name; 2] = [Name::Ledgers, Name::Journal];
+pub(crate) const IN_APPLICATION: [Name; 3] = [Name::Ledgers, Name::Journal, Name::Deploys];
 
 /// Conditions beyond the usual faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -125,6 +125,8 @@ pub(crate) struct Shape {
     pub(crate) migrates_early: bool,
     /// Whether the service keeps its typed state in a file of its own.
     pub(crate) has_external_state: bool,
+    /// Whether the application's deploys include releases that would drop data.
+    pub(crate) has_wrong_releases: bool,
     pub(crate) has_encrypted_archive: bool,
     pub(crate) store_faults: Vec<StoreFault>,
     pub(crate) faults: Vec<Fault>,
@@ -191,6 +193,7 @@ impl Shape {
             starts_restored: false,
             migrates_early: rng.bool(),
             has_external_state: seed.is_multiple_of(2),
+            has_wrong_releases: seed.is_multiple_of(2),
             has_encrypted_archive: false,
             store_faults: Vec::new(),
             faults: Vec::new(),
@@ -366,6 +369,10 @@ impl Shape {
 
     pub(crate) fn has_journal(&self) -> bool {
         self.workloads.contains(&Name::Journal)
+    }
+
+    pub(crate) fn has_notebook(&self) -> bool {
+        self.workloads.contains(&Name::Deploys)
     }
 
     pub(crate) fn has_service(&self) -> bool {

@@ -1,10 +1,12 @@
-//! An application that embeds several groups of ledgers and a typed journal, as the guide to groups describes.
+//! An application that embeds several groups of ledgers and two typed groups, as the guide to groups describes.
 //!
 //! It runs in a node's process, and answers one JSON request per connection.
 
 pub(crate) mod journal;
 mod ledger;
+pub(crate) mod notebook;
 mod requests;
+mod restarts;
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +28,7 @@ use tokio::{
 };
 
 use self::ledger::Ledger;
-pub(crate) use self::requests::Request;
+pub(crate) use self::{requests::Request, restarts::was_shut_down_on_hung_disk};
 use crate::{
     clients::{Clients, Failure, Outcome},
     node::{Arguments, StartMode},
@@ -51,6 +53,12 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum Call {
     Ledger(u64, Request),
     Journal(journal::Request),
+    Notebook(notebook::Request),
+    /// Removes a member of a typed group.
+    Remove {
+        group: u64,
+        member: u64,
+    },
     /// Returns the members of each group.
     Records,
 }
@@ -102,6 +110,7 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let (failures, mut failed) = mpsc::unbounded_channel();
     let ledgers = GROUPS.into_iter().filter(|_| shape.has_ledgers());
     let journal = shape.has_journal().then_some(journal::GROUP);
+    let notebook = shape.has_notebook().then_some(notebook::GROUP);
     let application = Arc::new(Application {
         groups,
         host: *host,
@@ -109,7 +118,7 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
         shape: shape.clone(),
         disk: disk.clone(),
         is_replacement: *mode != StartMode::Bootstrap,
-        placement: ledgers.chain(journal).map(|group| (group, Mutex::new(()))).collect(),
+        placement: ledgers.chain(journal).chain(notebook).map(|group| (group, Mutex::new(()))).collect(),
         failures,
     });
     for group in application.placement.keys().copied() {
@@ -138,6 +147,8 @@ impl Application {
         let response = match serde_json::from_str(&line)? {
             Call::Ledger(group, request) => serde_json::to_vec(&self.execute(group, request).await)?,
             Call::Journal(request) => serde_json::to_vec(&self.execute_on_journal(request).await)?,
+            Call::Notebook(request) => serde_json::to_vec(&self.execute_on_notebook(request).await)?,
+            Call::Remove { group, member } => serde_json::to_vec(&self.remove(group, member).await)?,
             Call::Records => serde_json::to_vec(&self.records())?,
         };
         Ok(stream.write_all(&response).await?)
@@ -181,6 +192,7 @@ impl Application {
         let _placement = self.placement[&group].lock().await;
         let started = match self.state(group) {
             _ if group == journal::GROUP => self.start_journal().await,
+            _ if group == notebook::GROUP => self.run_notebook().await,
             Some(GroupState::Stopped) if !self.shape.replaces_wiped() => {
                 self.start_ledger(group, |builder| builder).await.map(drop)
             }

@@ -7,6 +7,7 @@ mod bank;
 pub(crate) mod collections;
 mod commands;
 mod counters;
+mod deploys;
 mod expiry;
 pub(crate) mod history;
 mod journal;
@@ -90,6 +91,7 @@ pub(crate) enum Name {
     Restores,
     Service,
     Archive,
+    Deploys,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -103,10 +105,12 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         Commands | Tables | Ranges | Reads | Collections | Restores if shape.may_be_full() => false,
         // A restore creates another cluster.
         Restores if shape.replaces_wiped() => false,
+        // A swap waits until every replica runs.
+        Deploys if shape.replaces_wiped() => false,
         Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
-        Ledgers | Journal | Service if !shape.has_small_limits || shape.has_scarce_disks() => false,
+        Ledgers | Journal | Service | Deploys if !shape.has_small_limits || shape.has_scarce_disks() => false,
         // It needs short intervals and room for snapshots, which would count as a steady cluster's waste.
         Archive if !shape.has_small_limits || shape.profile == Profile::TinyDisks || shape.is_steady => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
@@ -117,7 +121,7 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         // Its seeds are longer, so it does not favor those with many workloads.
         Archive => rng.u8(..12) == 0,
         // They start more nodes.
-        Journal | Restores | Service => rng.u8(..150) < percent,
+        Journal | Restores | Service | Deploys => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         // These notice races, which need many seeds.
         History => rng.u8(..100) < 70 || main == History,
@@ -168,6 +172,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Restores => Box::new(restores::Restores),
         Name::Service => Box::new(service::Service::open(clients, rng)),
         Name::Archive => Box::<archive::Archived>::default(),
+        Name::Deploys => Box::new(deploys::Deploys::open(clients)),
         Name::Space => Box::new(space::Space),
     })
 }

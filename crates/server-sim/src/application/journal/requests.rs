@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use coracle::{
     Consistency, Node,
-    core::{Index, NodeId},
+    core::Index,
     level::machine::Verdict,
     typed::{ChangeKind, TypedError, TypedHandle},
 };
@@ -36,8 +36,6 @@ pub(crate) enum Request {
     Restore(u64),
     /// Restarts the replica with the installed release.
     Deploy,
-    /// Removes the member with this ID.
-    Remove(u64),
 }
 
 impl From<TypedError> for Failure {
@@ -99,7 +97,6 @@ impl Application {
             }
             Request::Verify => verify(&node, self.shape.nodes.into()).await,
             Request::Deploy => self.deploy(node).await,
-            Request::Remove(member) => node.leave(NodeId(member)).await.map(drop).map_err(Into::into),
         };
         done.map(|()| Vec::new()).map_err(|error| self.failure(error))
     }
