@@ -26,21 +26,21 @@ pub fn is_full_run() -> bool {
 }
 
 /// Returns whether tests run their long repetitions, which a full run does unless it has `--few-rounds`.
-pub fn has_all_rounds() -> bool {
+pub fn is_all_rounds_run() -> bool {
     is_full_run() && !is_set(FEW_ROUNDS_VARIABLE)
 }
 
-/// Returns `full` in a run with [all rounds](has_all_rounds), and `quick` otherwise.
+/// Returns `full` in a run with [all rounds](is_all_rounds_run), and `quick` otherwise.
 pub fn quick_or_full<T>(quick: T, full: T) -> T {
-    if has_all_rounds() { full } else { quick }
+    if is_all_rounds_run() { full } else { quick }
 }
 
 /// Returns whether this run has all rounds, and reports a skip if not. This guards the most expensive tests.
 pub fn runs_all_rounds() -> bool {
-    if !has_all_rounds() {
+    if !is_all_rounds_run() {
         skip("all-rounds", "the longest tests run with `cargo xtask test --full`, unless it has `--few-rounds`");
     }
-    has_all_rounds()
+    is_all_rounds_run()
 }
 
 /// Returns whether this is a full run, and reports a skip if not.

@@ -27,7 +27,7 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Returns the path of a cargo subcommand, building it in `target/tools` unless a matching version is installed.
+/// Returns the path of a cargo subcommand, building it in `target/tools` unless it is installed.
 pub(crate) fn cargo_tool(name: &str) -> Result<PathBuf> {
     let tools = root().join("target/tools");
     let ours = tools.join(format!("bin/{name}{EXE_SUFFIX}"));

@@ -17,7 +17,7 @@ use coracle_tests::{
     cluster::Cluster,
     ports,
     release::{V0_1_3, V0_1_4},
-    scope::has_all_rounds,
+    scope::is_all_rounds_run,
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value};
@@ -137,7 +137,7 @@ fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
         Mode { has_history: false, is_full: true, is_held: false },
         Mode { has_history: true, is_full: false, is_held: true },
     ];
-    let count = if is_long() || has_all_rounds() { modes.len() } else { 1 };
+    let count = if is_long() || is_all_rounds_run() { modes.len() } else { 1 };
     let failures: Vec<String> = modes.into_iter().take(count).flat_map(compare).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
