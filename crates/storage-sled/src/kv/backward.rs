@@ -246,9 +246,13 @@ mod tests {
 
     #[test]
     fn keys_that_are_prefixes_of_each_other_are_read_in_bounded_memory() {
-        let keys = (0..1000).map(|len| vec![0xff; len]).collect();
+        let key = |len| [vec![0], vec![0xff; len]].concat();
+        let keys = (0..1000).map(key).collect();
         let (_faulty, tree) = tree_with(&keys);
-        check(Backward::new(&tree, &Landmarks::default(), vec![], vec![0xff; 3000]), &keys, usize::MAX);
+        // The second end shares no prefix with the keys, so the search climbs through all of them, run by run.
+        for end in [key(3000), vec![1]] {
+            check(Backward::new(&tree, &Landmarks::default(), vec![], end), &keys, usize::MAX);
+        }
     }
 
     #[test]
