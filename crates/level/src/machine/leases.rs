@@ -157,6 +157,11 @@ impl Leases {
         self.table.range(first..).map(|(id, lease)| (*id, lease)).filter(move |(_, lease)| lease.deadline > now)
     }
 
+    /// Returns the IDs of the leases that have keys, including expired ones.
+    pub(super) fn with_keys(&self) -> impl Iterator<Item = u64> {
+        self.table.iter().filter(|(_, lease)| lease.keys > 0).map(|(id, _)| *id)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.table.len()
     }

@@ -64,6 +64,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) budget: usize,
     /// Reserves memory up to this total for the procedure. If that fails, so does the procedure.
     pub(crate) reserve: &'a dyn Fn(usize) -> coracle_kv::Result<()>,
+    /// Whether the writes commit as an ordinary transaction, which holds fewer than an executor's entry.
+    pub(crate) is_portable: bool,
     /// Whether writes cannot be committed.
     pub(crate) is_read_only: bool,
     /// Whether to record keyspace events.
@@ -96,6 +98,7 @@ impl<'a> Settings<'a> {
             user: None,
             budget: usize::MAX,
             reserve: &|_| Ok(()),
+            is_portable: false,
             is_read_only: false,
             has_events: false,
             promised: &|_| 0,
@@ -135,6 +138,8 @@ pub(crate) struct Changes {
     pub(crate) has_scan: bool,
     /// The key ranges that it has scanned or counted.
     pub(crate) scanned: Vec<KeyRange>,
+    /// The key ranges in which no key may have a lease when it commits.
+    pub(crate) unleased: Vec<KeyRange>,
     /// The writes, in key order.
     pub(crate) writes: Vec<(Bytes, Effect)>,
     /// Shorter forms of some writes to strings and packed collections, in key order.

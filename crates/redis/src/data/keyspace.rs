@@ -200,6 +200,11 @@ impl Db<'_> {
         self.changes.scanned.clear();
     }
 
+    /// Lets the procedure commit only if no key in a range of database 0 has a lease by then.
+    pub(crate) fn require_unleased(&mut self, range: KeyRange) {
+        self.changes.unleased.extend(around_reserved(range));
+    }
+
     /// Returns the number of keys in the selected database.
     pub(crate) fn key_count(&mut self) -> Result<u64> {
         let mut all = self.keys(KeyRange::all(), false)?.expecting(usize::MAX);

@@ -41,6 +41,7 @@ use coracle_kv::{
 use super::{
     Outcome,
     backlog::Backlog,
+    flush,
     invocation::Execution,
     job::{Job, Origin},
     link::{Event, ExecutorHandle, Link},
@@ -440,7 +441,8 @@ impl Executor {
             (_, Some(revision)) => {
                 let mut seen = HashSet::new();
                 changes.scanned.retain(|range| seen.insert((range.from.clone(), range.to.clone())));
-                changes.scanned.drain(..).map(|range| Condition::Unchanged(range, revision)).collect()
+                let unchanged = changes.scanned.drain(..).map(|range| Condition::Unchanged(range, revision));
+                unchanged.chain(changes.unleased.drain(..).map(flush::has_no_lease)).collect()
             }
         };
         Ok(Draft { outcome, changes, conditions })

@@ -2,14 +2,19 @@
 //!
 //! A procedure deletes only the keys that it has seen, so it misses those that are written before it commits.
 
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use coracle_kv::{
-    Condition, Error, LeaseId, Level, ReadAt, Result, Step, Transaction,
+    Condition, Error, KeyRange, LeaseId, Level, ReadAt, Result, Step, Transaction,
     handle::LeaseStatus,
     history::{Operand, Relation},
     store::{Kv, ReadRequest, ReadResponse, WriteRequest},
 };
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use tokio::time::{Instant, timeout};
 
 use super::{Caller, Invocation, Outcome, portable};
 use crate::{
@@ -20,6 +25,11 @@ use crate::{
 
 /// Number of leases above which some of them are assumed to have keys.
 const CHECKED_LEASES_MAX: usize = 1000;
+
+/// Time for which the executor waits for a member survey.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(20);
+/// Time for which the executor uses a survey's answers. It exceeds the pause before a procedure is retried.
+const SURVEY_AGE_MAX: Duration = Duration::from_secs(3);
 
 const HAS_LEASES: &str = "keys with leases, such as locks";
 
@@ -34,11 +44,12 @@ pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<
         if !caller.access.may_write(b"") {
             return Ok(None);
         }
-        if let Some(refusal) = Box::pin(refusal(&caller.procedures.kv, services)).await? {
+        let answers = (services.survey_etcd)().await;
+        if let Some(refusal) = Box::pin(refusal(&caller.procedures.kv, &answers)).await? {
             return Ok(Some(invocation.outcome(&refusal)));
         }
-        // A lock may be acquired after that check. The entry checks again, unless the database is too large for that.
-        let has_no_lease = |range| Condition::Compare(range, Relation::Equal, Operand::Lease(LeaseId(0)));
+        // A lock may be acquired after that check. The entry checks again, which before format 21 exceeds a limit in a
+        // large database. That one is flushed in steps.
         attempts.insert(0, database_ranges(0).into_iter().map(has_no_lease).collect());
     }
     let mut then: Vec<Step> = databases.flat_map(database_ranges).map(Step::clear).collect();
@@ -52,7 +63,7 @@ pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<
             Ok(outcome) => {
                 return Ok(Some(invocation.outcome(&if outcome.held { Reply::OK } else { shared_with(HAS_LEASES) })));
             }
-            Err(Error::LimitExceeded { .. } | Error::Unsupported(_)) if is_conditional => {}
+            Err(Error::Unsupported(_)) if is_conditional => {}
             Err(
                 Error::LimitExceeded { .. }
                 | Error::PermissionDenied(_)
@@ -65,12 +76,43 @@ pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<
     Ok(None)
 }
 
+/// Returns the condition that no key in a range has a lease.
+pub(super) fn has_no_lease(range: KeyRange) -> Condition {
+    Condition::Compare(range, Relation::Equal, Operand::Lease(LeaseId(0)))
+}
+
+/// Whether each member serves etcd, if that is known.
+type Answers = Vec<Option<bool>>;
+/// A survey's answers, and the time when it ended.
+type Survey = Shared<BoxFuture<'static, (Answers, Instant)>>;
+
+/// The executor's last member survey. A member that is down delays a survey, and all other procedures would wait too.
+#[derive(Default)]
+pub(super) struct BackgroundSurvey(Cell<Option<Survey>>);
+
+impl BackgroundSurvey {
+    /// Returns recent answers. If there are none soon, fails with an error after which the client's node retries.
+    pub(super) async fn answers(&self, services: &Services) -> Result<Answers> {
+        let recent = self.0.take().filter(|last| last.peek().is_none_or(|(_, ended)| ended.elapsed() < SURVEY_AGE_MAX));
+        let survey = recent.unwrap_or_else(|| {
+            let survey = (services.survey_etcd)().map(|answers| (answers, Instant::now())).boxed().shared();
+            tokio::spawn(survey.clone());
+            survey
+        });
+        self.0.set(Some(survey.clone()));
+        match timeout(SURVEY_TIMEOUT, survey).await {
+            Ok((answers, _)) => Ok(answers),
+            Err(_) => Err(Error::Unavailable("the members have not yet answered whether they serve etcd".to_owned())),
+        }
+    }
+}
+
 /// Returns the reply for a command that would empty database 0, if other APIs depend on its keys. `kv` must not check
 /// permissions.
-pub(super) async fn refusal(kv: &Arc<dyn Kv>, services: &Services) -> Result<Option<Reply>> {
+pub(super) async fn refusal(kv: &Arc<dyn Kv>, answers: &[Option<bool>]) -> Result<Option<Reply>> {
     let db = Level::new(kv.clone());
     let find = async {
-        if serves_etcd(&db, services).await? {
+        if serves_etcd(&db, answers).await? {
             return Ok(Some(shared_with("etcd clients")));
         }
         Ok(has_leased_key(&db).await?.then(|| shared_with(HAS_LEASES)))
@@ -89,8 +131,7 @@ fn shared_with(what: &str) -> Reply {
     ))
 }
 
-async fn serves_etcd(db: &Level, services: &Services) -> Result<bool> {
-    let answers = (services.survey_etcd)().await;
+async fn serves_etcd(db: &Level, answers: &[Option<bool>]) -> Result<bool> {
     if answers.contains(&Some(true)) {
         return Ok(true);
     }

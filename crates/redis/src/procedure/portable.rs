@@ -122,9 +122,11 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let is_read_only = !caller.access.is_writer();
         let reading = LazyCell::new(|| blocker.block_on(ClockReading::take(&*caller.procedures.kv, state)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
-        let flush_refusal = &|| blocker.block_on(flush::refusal(&caller.procedures.kv, services));
+        let flush_refusal = &|| {
+            blocker.block_on(async { flush::refusal(&caller.procedures.kv, &(services.survey_etcd)().await).await })
+        };
         let settings = Settings { is_read_only, reserve, read_clock: &read_clock, flush_refusal, ..settings };
-        (invocation.execute(services, settings), revision)
+        (invocation.execute(services, Settings { is_portable: true, ..settings }), revision)
     };
     let ((Execution { outcome, mut changes, .. }, revision), _memory) = threads::run(caller, false, true, run).await?;
     if invocation.roles.is_some() {
@@ -177,9 +179,11 @@ async fn write_blindly(caller: &Caller, invocation: &Invocation, write: Write) -
 }
 
 fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revision, layout: Layout) -> Transaction {
-    let Changes { expected, ranges, scanned, writes, created, .. } = changes;
+    let Changes { expected, ranges, scanned, unleased, writes, created, .. } = changes;
     let read = expected.iter().map(|expected| KeyRange::key(&expected.key)).chain(ranges).chain(scanned);
     conditions.extend(read.map(|range| Condition::Unchanged(range, revision)));
+    // Before cluster format 9, leases cannot be compared.
+    conditions.extend(unleased.into_iter().filter(|_| layout != Layout::First).map(flush::has_no_lease));
     // In the first layout, a new collection has the same rows as any earlier one with its key.
     let cleared =
         created.iter().filter(|_| layout == Layout::First).map(|prefix| Step::clear(KeyRange::prefix(prefix)));

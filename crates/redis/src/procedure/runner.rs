@@ -45,6 +45,7 @@ pub(super) struct Runner {
     pub(super) blocker: Blocker,
     /// The last log clock reading, and the time just before it. It is valid for all jobs received by then.
     reading: Cell<Option<(Instant, ClockReading)>>,
+    survey: flush::BackgroundSurvey,
 }
 
 impl Runner {
@@ -57,7 +58,8 @@ impl Runner {
     ) -> Runner {
         let state = replica.state();
         let blocker = Blocker::new();
-        Runner { db: Level::new(kv), replica, state, services, serving, blocker, reading: Cell::new(None) }
+        let survey = flush::BackgroundSurvey::default();
+        Runner { db: Level::new(kv), replica, state, services, serving, blocker, reading: Cell::new(None), survey }
     }
 
     /// Creates a runner for another thread. Must be called within a tokio runtime.
@@ -170,7 +172,8 @@ impl Runner {
             ..settings
         };
         let settings = Settings { reserve: &reserve, promised: &promised, read_clock: &read_clock, room, ..settings };
-        let flush_refusal = &|| self.blocker.block_on(flush::refusal(self.kv(), &self.services)).map_err(as_retryable);
+        let find_refusal = async || flush::refusal(self.kv(), &self.survey.answers(&self.services).await?).await;
+        let flush_refusal = &|| self.blocker.block_on(find_refusal()).map_err(as_retryable);
         let settings = Settings { flush_refusal, ..settings };
         let execute = AssertUnwindSafe(|| job.invocation.execute(&self.services, settings));
         // A bug in one command must not kill the thread that all others depend on.

@@ -22,8 +22,10 @@ use crate::{
 /// The internal command for a later step: `first-database last-database next-key last-key`.
 pub(super) const RESUME: &str = "coracle.flush";
 
-/// The size of the first step, which is the only one in a transaction or script.
-const FIRST_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20, value_bytes: 64 << 20 };
+/// The size of the only step in a transaction or script.
+const ONLY_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20, value_bytes: 64 << 20 };
+/// The size of the first step otherwise. Its lease check also counts keys written meanwhile against `checked_keys_max`.
+const FIRST_STEP: Step = Step { keys: 80_000, ..ONLY_STEP };
 /// The size of each later step, which also fits into an ordinary transaction.
 const SMALL_STEP: Step = Step { keys: 5_000, key_bytes: 1 << 20, value_bytes: 16 << 20 };
 
@@ -54,7 +56,12 @@ fn databases(is_all: bool, options: &[Bytes], selected: u32) -> Option<Range<u32
 pub(super) fn flush(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let databases = databases(args.command == "flushall", args.rest(), db.database()).ok_or_else(error::syntax)?;
     db.check_access(&keys::stored(databases.start, &Bytes::new()), true)?;
-    run(db, databases, KeyRange::all(), FIRST_STEP)
+    let step = match (db.is_nested, db.settings().is_portable) {
+        (true, _) => ONLY_STEP,
+        (false, false) => FIRST_STEP,
+        (false, true) => SMALL_STEP,
+    };
+    run(db, databases, KeyRange::all(), step)
 }
 
 pub(super) fn resume(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
@@ -77,17 +84,23 @@ pub(super) fn check_unshared(db: &mut Db<'_>, database: u32) -> Result<()> {
 fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: Step) -> Outcome {
     check_unshared(db, databases.start)?;
     for database in databases.clone() {
-        let rest = in_database(db, database, |db| erase(db, range, &mut step))?;
+        let rest = in_database(db, database, |db| erase(db, range.clone(), &mut step))?;
         if !db.is_nested {
             // A flush in steps is not atomic anyway, and must not wait for other clients to stop writing.
             db.ignore_scans();
+            if database == 0 {
+                if let Some([next, _]) = &rest {
+                    range.to = Bound::Excluded(next.clone());
+                }
+                db.require_unleased(range);
+            }
         }
         let Some([next, last]) = rest else {
             range = KeyRange::all();
             continue;
         };
         if db.is_nested {
-            let Step { keys, key_bytes, value_bytes } = FIRST_STEP;
+            let Step { keys, key_bytes, value_bytes } = ONLY_STEP;
             return Err(Failure::Command(Reply::refusal(format!(
                 "ERR too many keys to flush in a transaction or script: maximum {keys} keys or {key_bytes} bytes, with \
                  {value_bytes} bytes of values; send the command on its own"

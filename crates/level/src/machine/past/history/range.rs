@@ -3,6 +3,7 @@
 use std::{mem, ops::Bound};
 
 use bytes::Bytes;
+use coracle_core::ClusterFormat::V0_2_0;
 use coracle_storage::{Result, ScanRange};
 
 use super::{parse_change, rows_from};
@@ -15,7 +16,7 @@ use crate::{
     machine::{
         LevelMachine,
         head::{KeyExpiry, StoredValue, ValueHead},
-        layout,
+        layout, leases,
         read::{Budget, PageLimits, Pager, PinnedRevision, View},
         transaction::{Fallible, Transaction},
         updates::{CHECKED_KEYS_MAX, Totals},
@@ -26,6 +27,8 @@ use crate::{
 const RECORD_BYTES: usize = 52;
 /// Maximum number of records per key-ordered page. Together with the byte limit, this makes a page fit in a message.
 const RECORDS_MAX: usize = 50_000;
+/// Maximum number of leases for which a condition searches their keys instead of its range.
+const SEARCHED_LEASES_MAX: usize = 1000;
 
 pub(super) fn record(key: Bytes, mut stored: StoredValue, values: bool) -> Record {
     if !values {
@@ -336,6 +339,12 @@ impl LevelMachine {
         if let Some(key) = range.single_key() {
             return Ok(self.current(key, values, holds)?);
         }
+        if self.format >= V0_2_0
+            && matches!((relation, operand), (Relation::Equal, Operand::Lease(LeaseId(0))))
+            && self.expiry.leases.len() <= SEARCHED_LEASES_MAX
+        {
+            return self.is_unleased(range, checked);
+        }
         let mut all_hold = None;
         self.values().visit((range, false), 1, values, |_, head, value| {
             *checked += 1;
@@ -346,5 +355,33 @@ impl LevelMachine {
         })?;
         within("checked_keys_max", CHECKED_KEYS_MAX, *checked)?;
         Ok(all_hold.unwrap_or_else(|| holds(None)))
+    }
+
+    /// Returns whether no key in a range has a lease. It reads only the index of leased keys, so the range may have any
+    /// size.
+    fn is_unleased(&self, range: &KeyRange, checked: &mut usize) -> Fallible<bool> {
+        let mut until_end = range.clone();
+        let first = match mem::replace(&mut until_end.from, Bound::Unbounded) {
+            Bound::Included(first) | Bound::Excluded(first) => first,
+            Bound::Unbounded => Bytes::new(),
+        };
+        for id in self.expiry.leases.with_keys() {
+            *checked += 1;
+            for key in leases::keys_from(&*self.kv, id, &first) {
+                let key = key?;
+                if !until_end.contains(&key) {
+                    break;
+                }
+                if range.contains(&key) && !self.past.hidden.hides(&key) {
+                    return Ok(false);
+                }
+                *checked += 1;
+                self.meter.add(key.len());
+                self.meter.check()?;
+                within("checked_keys_max", CHECKED_KEYS_MAX, *checked)?;
+            }
+        }
+        within("checked_keys_max", CHECKED_KEYS_MAX, *checked)?;
+        Ok(true)
     }
 }
