@@ -32,6 +32,9 @@ pub struct Options {
     /// Time that a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals.
     /// Default: 1 s.
     pub timeout: Duration,
+    /// Whether to join on a Redis server that has no append-only file, or denies `INFO`. If it restarts, no process
+    /// cleans up after the incarnations that it knew. Default: `false`.
+    pub allow_weaker_durability: bool,
 }
 
 impl Default for Options {
@@ -43,6 +46,7 @@ impl Default for Options {
             heartbeat_interval: Duration::from_millis(500),
             poll_interval: Duration::from_millis(500),
             timeout: Duration::from_secs(1),
+            allow_weaker_durability: false,
         }
     }
 }
@@ -56,7 +60,7 @@ impl Options {
     /// Checks all options together.
     pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |text: String| Err(Error::InvalidOptions(text));
-        let Options { node_id, cluster_id, heartbeat_interval, poll_interval, timeout } = self;
+        let Options { node_id, cluster_id, heartbeat_interval, poll_interval, timeout, .. } = self;
         if node_id.is_empty() || node_id.len() > ID_BYTES_MAX || node_id.contains(char::is_control) {
             return invalid(format!(
                 "node_id is {node_id:?}, expected 1 to {ID_BYTES_MAX} bytes without control characters"

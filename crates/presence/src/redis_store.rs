@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use redis::{Client, ConnectionAddr, ErrorKind, RedisError, RedisResult};
+use redis::{Client, ConnectionAddr, ErrorKind, InfoDict, RedisError, RedisResult};
 use tokio::task::spawn_blocking;
 
 use crate::{
@@ -38,7 +38,8 @@ impl Backend for RedisStore {
     fn open(&self, options: &Options) -> Box<dyn Session> {
         // The braces keep all keys on one node of a Redis Cluster.
         let keys = KEYS.map(|key| format!("presence:{{{}}}:{key}", options.cluster_id));
-        let server = Server { client: self.client.clone(), keys, timeout: options.timeout };
+        let Options { timeout, allow_weaker_durability, .. } = *options;
+        let server = Server { client: self.client.clone(), keys, timeout, allow_weaker_durability };
         Box::new(RedisSession { server, connection: None, version: None })
     }
 }
@@ -57,8 +58,10 @@ impl Session for RedisSession {
         let connection = self.connection.take();
         let seen = self.version.map(|version| version.to_string()).unwrap_or_default();
         let arguments: Vec<String> = [seen].into_iter().chain(arguments(request)).collect();
+        // Every process joins again after a loss of data, so this also covers settings that a restart has reset.
+        let is_checked = matches!(request, Request::Join { .. });
         // The connection blocks its thread, for at most a few request timeouts.
-        let called = spawn_blocking(move || server.call(connection, &arguments)).await;
+        let called = spawn_blocking(move || server.call(connection, &arguments, is_checked)).await;
         let (connection, reply) = called.map_err(|error| Error::Unavailable(error.to_string()))?;
         let address = self.server.client.get_connection_info().addr();
         let (version, reply) = reply.map_err(|error| classify(address, &error)).and_then(parse)?;
@@ -78,20 +81,32 @@ struct Server {
     client: Client,
     keys: [String; 7],
     timeout: Duration,
+    allow_weaker_durability: bool,
 }
 
 impl Server {
     /// Sends a request. If an existing connection fails immediately, retries on a new connection, since the server may
-    /// have restarted.
-    fn call(&self, kept: Option<Connection>, arguments: &[String]) -> (Option<Connection>, RedisResult<RawReply>) {
+    /// have restarted. With `is_checked`, first checks that the server keeps its data.
+    fn call(
+        &self,
+        kept: Option<Connection>,
+        arguments: &[String],
+        is_checked: bool,
+    ) -> (Option<Connection>, RedisResult<RawReply>) {
+        let send = |connection: &mut Connection| {
+            if is_checked {
+                self.check_durability(connection)?;
+            }
+            self.send(connection, arguments)
+        };
         if let Some(mut connection) = kept {
-            match self.send(&mut connection, arguments) {
+            match send(&mut connection) {
                 Err(error) if !error.is_timeout() => {}
                 reply => return (reply.is_ok().then_some(connection), reply),
             }
         }
         let connected = self.connect();
-        match connected.and_then(|mut connection| Ok((self.send(&mut connection, arguments)?, connection))) {
+        match connected.and_then(|mut connection| Ok((send(&mut connection)?, connection))) {
             Ok((reply, connection)) => (Some(connection), Ok(reply)),
             Err(error) => (None, Err(error)),
         }
@@ -105,6 +120,27 @@ impl Server {
         inner.set_write_timeout(Some(limit))?;
         let script = redis::cmd("SCRIPT").arg("LOAD").arg(SCRIPT).query(&mut inner)?;
         Ok(Connection { inner, script })
+    }
+
+    /// Refuses a server that can forget incarnations and deaths, which would then never be cleaned up.
+    fn check_durability(&self, connection: &mut Connection) -> RedisResult<()> {
+        let info = match redis::cmd("INFO").query(&mut connection.inner) {
+            // The command is denied, or has been renamed.
+            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => InfoDict::new(""),
+            info => info?,
+        };
+        let refuse = |problem: String| Err((ErrorKind::InvalidClientConfig, "unsafe settings", problem).into());
+        let policy: String = info.get("maxmemory_policy").unwrap_or_default();
+        if policy.starts_with("allkeys-") && info.get::<u64>("maxmemory") != Some(0) {
+            return refuse(format!("its maxmemory-policy is {policy}, expected noeviction or a volatile policy"));
+        }
+        let problem = match info.get::<u8>("aof_enabled") {
+            _ if self.allow_weaker_durability => return Ok(()),
+            Some(1) => return Ok(()),
+            Some(_) => "it has no append-only file, so a restart would lose deaths; enable and save `appendonly yes`",
+            None => "it does not show whether it has an append-only file; allow INFO",
+        };
+        refuse(format!("{problem}, or set Options::allow_weaker_durability or --allow-weaker-durability"))
     }
 
     fn send(&self, connection: &mut Connection, arguments: &[String]) -> RedisResult<RawReply> {

@@ -1,13 +1,14 @@
 //! Presence of real processes, on a real Redis server and on Coracle clusters.
 
 use std::{
+    io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
     sync::Arc,
     time::Duration,
 };
 
 use coracle::{MemoryNetwork, Node as CoracleNode, level::Level};
-use coracle_presence::{Event, Node, Observer, Options, Presence, Store};
+use coracle_presence::{Error, Event, Node, Observer, Options, Presence, Store};
 use coracle_tests::{
     binary::binary,
     cli::coracle,
@@ -281,4 +282,59 @@ async fn duplicates_and_wrong_options_are_rejected_on_the_command_line() {
     assert_eq!(listed, format!("up\ta\t{}\n", owner.node().incarnation));
     let listed = run(&["list", "--json", "--cluster", "other"]).expect(0).stdout;
     assert_eq!(listed, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_server_that_can_lose_deaths_is_refused() {
+    require!(has_redis());
+    // The setting, a part of the error, and whether weaker durability accepts it.
+    for (change, cause, is_allowed) in [
+        ("CONFIG SET appendonly no", "no append-only file", true),
+        ("ACL SETUSER default -info", "allow INFO", true),
+        ("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru", "allkeys-lru", false),
+    ] {
+        let redis = Redis::start();
+        redis.command(&change.split(' ').collect::<Vec<_>>()).unwrap();
+        let url = redis.url("unused");
+        let store = Store::redis(&url).unwrap();
+        let refused = Presence::join(&store, options("a")).await.map(drop);
+        assert!(matches!(&refused, Err(Error::Refused(text)) if text.contains(cause)), "{change}: {refused:?}");
+        assert_eq!(coracle(["presence", "list", "--redis", &url]).expect(0).stdout, "");
+
+        let weaker = Options { allow_weaker_durability: true, ..options("a") };
+        assert_eq!(Presence::join(&store, weaker).await.is_ok(), is_allowed, "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn process_rejoins_an_emptied_redis_server_only_once_that_is_durable() {
+    require!(has_redis());
+    let redis = Redis::start();
+    let presence = Presence::join(&Store::redis(&redis.url("unused")).unwrap(), options("a")).await.unwrap();
+    let mut events = presence.events();
+    redis.command(&["CONFIG", "SET", "appendonly", "no"]).unwrap();
+    redis.command(&["FLUSHALL"]).unwrap();
+    let mut wait_for = async |is_wanted: fn(&Event) -> bool| {
+        timeout(TIMEOUT, async { while !is_wanted(&events.next().await.unwrap()) {} }).await.unwrap();
+    };
+    wait_for(|event| matches!(event, Event::Unavailable(reason) if reason.contains("append-only"))).await;
+    redis.command(&["CONFIG", "SET", "appendonly", "yes"]).unwrap();
+    wait_for(|event| matches!(event, Event::Available)).await;
+    until("the process is up again", || presence.nodes() == [presence.node()]).await;
+}
+
+#[test]
+fn heartbeats_on_a_redis_server_without_an_append_only_file_need_the_flag() {
+    require!(has_redis());
+    let redis = Redis::start();
+    redis.command(&["CONFIG", "SET", "appendonly", "no"]).unwrap();
+    let beat = ["presence", "beat", "a", "--dead-after", "20s", "--redis", &redis.url("unused")];
+    let refused = coracle(beat).stderr_has(&["--allow-weaker-durability"]);
+    assert_ne!(refused.code, Some(0));
+    let mut accepted =
+        Command::new(binary()).args(beat).arg("--allow-weaker-durability").stdout(Stdio::piped()).spawn().unwrap();
+    let line = BufReader::new(accepted.stdout.take().unwrap()).lines().next();
+    accepted.kill().unwrap();
+    accepted.wait().unwrap();
+    assert!(line.unwrap().unwrap().starts_with("up\ta\t"));
 }

@@ -49,6 +49,9 @@ pub(crate) enum PresenceCommand {
         /// Leave when standard input closes, so that the command does not outlive its parent process
         #[arg(long)]
         exit_with_stdin: bool,
+        /// Accept a Redis server without an append-only file, which loses deaths when it restarts
+        #[arg(long, requires = "redis")]
+        allow_weaker_durability: bool,
     },
 }
 
@@ -73,9 +76,10 @@ pub(crate) async fn run(database: &ClusterArgs, command: PresenceCommand) -> Out
             let observer = Observer::start(&store(database, &cluster)?, options(&cluster)).await?;
             observer.nodes().into_iter().try_for_each(|node| print(database, &Event::Up(node)))
         }
-        PresenceCommand::Beat { id, cluster, exit_with_stdin } => {
+        PresenceCommand::Beat { id, cluster, exit_with_stdin, allow_weaker_durability } => {
             let defaults = options(&cluster);
-            let options = Options { node_id: id.unwrap_or_else(|| defaults.node_id.clone()), ..defaults };
+            let node_id = id.unwrap_or_else(|| defaults.node_id.clone());
+            let options = Options { node_id, allow_weaker_durability, ..defaults };
             beat(database, &store(database, &cluster)?, options, exit_with_stdin).await
         }
     }
