@@ -6,6 +6,8 @@ use coracle_core::ClusterFormat;
 use coracle_node::{BootstrapMode, Configuration};
 use coracle_storage::{Store, files::identity};
 #[cfg(feature = "redis")]
+pub(crate) use coracle_storage_redis::LostWrites;
+#[cfg(feature = "redis")]
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
 use coracle_transport::{Address, Network, Transport, network};
 
@@ -65,6 +67,34 @@ pub fn open_store_with(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<d
         #[cfg(feature = "redis")]
         StorageUrl::Redis(url) => Ok(Arc::new(RedisStore::open(url, redis_options(options))?)),
     }
+}
+
+/// Only storage servers record lost writes.
+#[cfg(not(feature = "redis"))]
+pub(crate) enum LostWrites {}
+
+#[cfg(not(feature = "redis"))]
+impl LostWrites {
+    pub(crate) fn error(&self) -> coracle_storage::StorageError {
+        match *self {}
+    }
+
+    pub(crate) fn forget(self) -> coracle_storage::Result<()> {
+        match self {}
+    }
+}
+
+/// A stopped node's store, and its record of lost writes, which no node may run on.
+type Recoverable = (Arc<dyn Store>, Option<LostWrites>);
+
+/// Like [`open_stopped`], but also opens a store that has lost acknowledged writes.
+pub(crate) fn open_to_recover(url: &StorageUrl, options: &StoreOptions) -> Result<Option<Recoverable>, BuildError> {
+    #[cfg(feature = "redis")]
+    if let StorageUrl::Redis(url) = url {
+        let (store, lost) = RedisStore::open_to_recover(url, redis_options(options))?;
+        return Ok(Some((Arc::new(store), lost)));
+    }
+    Ok(open_stopped(url, options)?.map(|store| (store, None)))
 }
 
 /// Opens a stopped node's store, or returns `None` if the directory has none. Does not migrate data from an older

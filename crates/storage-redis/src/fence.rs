@@ -25,8 +25,8 @@ use crate::{
     connection::Connection,
     open_mark, reply,
     request_error::{RequestError, RequestResult},
-    script::{self, Call, Script},
-    server::Server,
+    script::{self, Call, Commands, KeyType, Script},
+    server::{Lane, Server},
 };
 
 /// Version of keys and scripts. A store refuses a namespace of another version.
@@ -69,6 +69,21 @@ impl Owner {
     }
 }
 
+/// Why a store is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Run,
+    /// To read or recover the data, even if the server has lost writes.
+    Recover,
+}
+
+fn describe_loss(recorded: &str) -> String {
+    format!(
+        "{recorded} (detected by an earlier process); replace this node, or if its cluster has no quorum, use `coracle \
+         recover` or Recovery::accept_data_loss"
+    )
+}
+
 /// An opening store's observations about the holder.
 #[derive(Default)]
 struct Watch {
@@ -80,12 +95,12 @@ struct Watch {
 
 impl Server {
     /// Takes the fence. Waits if another store holds it and may be about to shut down.
-    pub(crate) fn open(&self) -> Result<()> {
+    pub(crate) fn open(&self, purpose: Purpose) -> Result<()> {
         let mut watch = Watch::default();
         loop {
             let until = Instant::now() + self.options.open_timeout;
             let is_taken = self.retry(Some(until), || {
-                let claimed = self.claim(&mut watch);
+                let claimed = self.claim(&mut watch, purpose);
                 if claimed.is_err() {
                     // The holder may not have reached the server either, so this time does not count.
                     watch.seen = None;
@@ -100,12 +115,12 @@ impl Server {
     }
 
     /// Takes the fence if it is free. Returns `false` if another store may hold it.
-    fn claim(&self, watch: &mut Watch) -> RequestResult<bool> {
+    fn claim(&self, watch: &mut Watch, purpose: Purpose) -> RequestResult<bool> {
         let mut connection = self.connection()?;
         let owner = self.read_owner(&mut connection)?;
-        if !owner.lost.is_empty() && !self.options.allow_weaker_durability {
+        if !owner.lost.is_empty() && purpose == Purpose::Run {
             // A node on this store would vote and acknowledge as if no write were missing (C18).
-            return Err(RequestError::Fatal(self.lost(format!("{} (detected by an earlier process)", owner.lost))));
+            return Err(RequestError::Fatal(self.lost(describe_loss(&owner.lost))));
         }
         let is_free = owner.token.is_empty()
             || owner.token == self.token
@@ -114,13 +129,6 @@ impl Server {
         if !is_free {
             self.put_back(connection);
             return Ok(false);
-        }
-        if !owner.lost.is_empty() {
-            tracing::warn!(
-                place = self.place,
-                lost = owner.lost,
-                "an earlier process detected that the Redis server lost acknowledged writes; opening the store anyway because weaker durability is allowed"
-            );
         }
         let keys = ["owner", "lanes", "try:hash", "try:sorted"].map(|name| self.key(name)).to_vec();
         let epoch = if owner.epoch.is_empty() { "0".into() } else { owner.epoch };
@@ -161,6 +169,21 @@ impl Server {
             return Err(RequestError::Fatal(StorageError::Engine { place: self.place.clone(), found, expected }));
         }
         Ok(owner)
+    }
+
+    /// Describes the recorded loss of acknowledged writes, if there is one.
+    pub(crate) fn recorded_loss(&self) -> Result<Option<String>> {
+        let mut commands = Commands::default();
+        commands.push("HGET", &self.owner_key(), KeyType::Hash, ["lost".into()]);
+        let recorded = self.read(commands)?.first().map(reply::to_text).unwrap_or_default();
+        Ok((!recorded.is_empty()).then(|| describe_loss(&recorded)))
+    }
+
+    /// Deletes the record of lost writes.
+    pub(crate) fn forget_loss(&self, lane: &Lane) -> Result<()> {
+        let mut commands = Commands::default();
+        commands.push("HDEL", &self.owner_key(), KeyType::Hash, ["lost".into()]);
+        self.write(lane, commands)
     }
 
     /// Returns whether the holder ran on this machine, and its process has exited.

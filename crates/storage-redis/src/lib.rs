@@ -6,7 +6,7 @@
 //! | Key | Contents |
 //! |---|---|
 //! | `owner` | The namespace lock: its fencing epoch, the holder's token and its last renewal; also records any lost acknowledged writes |
-//! | `lanes` | The last write number in each lane. A lane is a sequence of numbered writes: `log`, `identity`, `kv:<group>`, `snapshots:<group>` |
+//! | `lanes` | The last write number in each lane. A lane is a sequence of numbered writes: `log`, `identity`, `owner`, `kv:<group>`, `snapshots:<group>` |
 //! | `identity` | The node's identity |
 //! | `clusters` | Cluster IDs added since `identity` was written, by group; only on a node with many groups |
 //! | `log:<group>` | A log's term, vote, base and outline |
@@ -38,8 +38,8 @@
 //! recovers or the store is [closed](RedisStore::close).
 //!
 //! After every reconnect, the store verifies that the server still has all acknowledged writes. If not, the store stops
-//! with [`StorageError::Lost`]. The loss is also recorded on the server, and later attempts to open the namespace fail
-//! unless weaker durability is allowed, because a node restarted there would have forgotten its votes.
+//! with [`StorageError::Lost`]. The loss is also recorded on the server, and no option opens the namespace again,
+//! because a node restarted there would have forgotten its votes. Only [`RedisStore::open_to_recover`] reaches its data.
 //!
 //! # One store at a time
 //!
@@ -109,8 +109,14 @@ pub use redis::Client as RedisClient;
 
 pub use crate::url::{RedisUrl, RedisUrlError};
 use crate::{
-    fence::RenewalThread, identity::RedisIdentity, kv::RedisKv, log::RedisLog, script::Commands, server::Server,
-    snapshot::RedisSnapshots, url::Address,
+    fence::{Purpose, RenewalThread},
+    identity::RedisIdentity,
+    kv::RedisKv,
+    log::RedisLog,
+    script::Commands,
+    server::{Lane, Server},
+    snapshot::RedisSnapshots,
+    url::Address,
 };
 
 const ENGINE: &str = "redis";
@@ -120,8 +126,8 @@ const TAKEOVER: Duration = Duration::from_secs(10);
 /// Options for opening a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisOptions {
-    /// Whether to accept a server that can lose acknowledged writes, does not reveal whether it can, or is known to
-    /// have lost some. `durability` still reports the actual value.
+    /// Whether to accept a server that can lose acknowledged writes, or does not reveal whether it can. `durability`
+    /// still reports the actual value.
     pub allow_weaker_durability: bool,
     /// Whether the store is opened only to copy its data elsewhere. The server's persistence, eviction policy and ACL
     /// are then not checked, so never run a node on such a store.
@@ -206,9 +212,24 @@ impl RedisStore {
     /// Fails like [`open`](RedisStore::open).
     #[doc(hidden)]
     pub fn open_with_takeover(url: &RedisUrl, options: RedisOptions, takeover: Duration) -> Result<RedisStore> {
+        RedisStore::open_url(url, options, takeover, Purpose::Run)
+    }
+
+    /// Like [`open`](RedisStore::open), but also opens a namespace that has lost acknowledged writes, and returns that
+    /// loss. Never run a node on such a store.
+    ///
+    /// # Errors
+    /// Fails like [`open`](RedisStore::open), except for [`StorageError::Lost`].
+    pub fn open_to_recover(url: &RedisUrl, options: RedisOptions) -> Result<(RedisStore, Option<LostWrites>)> {
+        let store = RedisStore::open_url(url, options, TAKEOVER, Purpose::Recover)?;
+        let server = store.shared.server.clone();
+        Ok((store, server.recorded_loss()?.map(|what| LostWrites { server, what })))
+    }
+
+    fn open_url(url: &RedisUrl, options: RedisOptions, takeover: Duration, purpose: Purpose) -> Result<RedisStore> {
         let url = &url.with_password_read()?;
         let client = client(url, &url.tls(&options.tls)?)?;
-        RedisStore::open_on(url, client, options, takeover)
+        RedisStore::open_on(url, client, options, takeover, purpose)
     }
 
     /// Like [`open`](RedisStore::open), but takes the address, username, password, database and certificates from an
@@ -223,15 +244,21 @@ impl RedisStore {
         }
         let info = client.get_connection_info().clone().set_redis_settings(plain_settings());
         let client = redis::Client::open(info).map_err(|error| StorageError::Invalid(format!("{url}: {error}")))?;
-        RedisStore::open_on(&url, client, options, TAKEOVER)
+        RedisStore::open_on(&url, client, options, TAKEOVER, Purpose::Run)
     }
 
-    fn open_on(url: &RedisUrl, client: redis::Client, options: RedisOptions, takeover: Duration) -> Result<RedisStore> {
+    fn open_on(
+        url: &RedisUrl,
+        client: redis::Client,
+        options: RedisOptions,
+        takeover: Duration,
+        purpose: Purpose,
+    ) -> Result<RedisStore> {
         let server = Arc::new(Server::new(url, client, options, takeover, token()?));
         if !server.options.is_for_backup {
             server.retry(Some(Instant::now() + server.options.open_timeout), || server.try_commands())?;
         }
-        server.open()?;
+        server.open(purpose)?;
         let renewal_thread = RenewalThread::start(&server)?;
         server.renewal_thread.get_or_init(|| renewal_thread);
         let identity = RedisIdentity::new(server.clone());
@@ -244,6 +271,34 @@ impl RedisStore {
     /// timeout, as do all later requests. This lets a process exit while the server is unreachable.
     pub fn close(&self) {
         self.shared.server.close();
+    }
+}
+
+/// A namespace's record that its server lost acknowledged writes. It keeps the store open.
+pub struct LostWrites {
+    server: Arc<Server>,
+    what: String,
+}
+
+impl LostWrites {
+    /// Returns the [`StorageError::Lost`] with which [`RedisStore::open`] fails.
+    pub fn error(&self) -> StorageError {
+        self.server.lost(self.what.clone())
+    }
+
+    /// Deletes the record, so that a node can use the namespace again. Every group in it must belong to a new cluster
+    /// by now.
+    ///
+    /// # Errors
+    /// Fails if the store has stopped.
+    pub fn forget(self) -> Result<()> {
+        self.server.forget_loss(&Lane::new("owner"))
+    }
+}
+
+impl fmt::Debug for LostWrites {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LostWrites").field("what", &self.what).finish_non_exhaustive()
     }
 }
 

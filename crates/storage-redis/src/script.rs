@@ -17,7 +17,7 @@ pub(crate) const SEQUENCE: &str = "sequence";
 pub(crate) const ARGS_MAX: usize = 4_000;
 
 /// Takes the fence, unless its holder has changed since the caller read it. Returns the epoch and each lane's last
-/// write number. Clears any recorded write loss, which the caller accepts by claiming the fence.
+/// write number.
 ///
 /// KEYS: owner, lanes, two keys for trial writes. ARGV: token, format, first renewal; then epoch, loss and renewal as
 /// the caller read them.
@@ -33,7 +33,7 @@ if owner[2] ~= ARGV[1] then
   redis.call('UNLINK', KEYS[3], KEYS[4])
   epoch = string.format('%.0f', tonumber(epoch) + 1)
   redis.call('HSET', KEYS[1], 'epoch', epoch, 'token', ARGV[1], 'format', ARGV[2], 'renewal', ARGV[3])
-  redis.call('HDEL', KEYS[1], 'lost', 'watched')
+  redis.call('HDEL', KEYS[1], 'watched')
 end
 local answer = redis.call('HGETALL', KEYS[2])
 table.insert(answer, 1, epoch)

@@ -1,11 +1,17 @@
 //! Redis servers are killed during the word count. The counts are exact, or a node stops and reports the reason.
 
-use coracle::level::{
-    Prefix,
-    wire::{Op, Txn},
+use std::fs::File;
+
+use coracle::{
+    Recovery, StorageUrl, StoreOptions,
+    level::{
+        Prefix,
+        wire::{Op, Txn},
+    },
+    open_store_with,
 };
 use coracle_tests::{
-    cli::coracle,
+    cli::{coracle, printed_commands, shell},
     cluster::Cluster,
     demo::WordCount,
     redis::Redis,
@@ -118,6 +124,109 @@ fn all_nodes_stop_after_their_shared_redis_server_lost_writes() {
         assert_eq!(node.wait().code(), DAMAGED, "{}", node.log_tail());
         node.wait_for_log(LOST);
     }
+}
+
+/// Returns a server to an earlier state, in which `boat` is `old`, and waits until the nodes on it have stopped.
+fn lose_a_write(cluster: &mut Cluster, server: &mut Redis, nodes: &[usize]) {
+    cluster.cli(&["put", "boat", "old"]).expect(0);
+    // A read waits until its node has the write.
+    let sync =
+        |cluster: &Cluster| nodes.iter().for_each(|node| drop(cluster.cli_at(*node, &["get", "boat"]).expect(0)));
+    sync(cluster);
+    let earlier = server.copy();
+    // A node may apply one write before its own log has it.
+    for _ in 0..10 {
+        cluster.cli(&["put", "boat", "new"]).expect(0);
+        sync(cluster);
+    }
+    server.kill();
+    server.restore(&earlier);
+    server.restart();
+    for node in nodes {
+        assert_eq!(cluster.nodes[*node].wait().code(), DAMAGED, "{}", cluster.nodes[*node].log_tail());
+    }
+}
+
+#[test]
+fn lone_node_that_lost_writes_starts_only_after_a_recovery() {
+    require!(has_redis());
+    let mut server = Redis::start();
+    let url = server.url("n");
+    let mut cluster =
+        Cluster::configured(1, &["--allow-weaker-durability"], |nodes| nodes[0].storage = Some(url.clone()));
+    lose_a_write(&mut cluster, &mut server, &[0]);
+    let backup = cluster.folder().join("backup").display().to_string();
+    coracle(["backup", "--from", &url, &backup]).expect(65).stderr_has(&[LOST, "--accept-data-loss"]);
+    coracle(["backup", "--from", &url, &backup, "--accept-data-loss"]).expect(0);
+    coracle(["recover", &url, "--yes"]).expect(65).stderr_has(&[LOST, "--accept-data-loss"]);
+    let doctor = coracle(["doctor", &url, "--allow-weaker-durability"]).expect(65).stdout;
+
+    cluster.nodes[0].start();
+    assert_eq!(cluster.nodes[0].wait().code(), DAMAGED, "{}", cluster.nodes[0].log_tail());
+    let refusal = cluster.nodes[0].log_since_start();
+    let command = *printed_commands(&refusal).last().unwrap();
+    assert!(command.starts_with("coracle recover ") && doctor.contains(command), "{refusal}{doctor}");
+    shell(command, cluster.folder(), &[], "yes\n").expect(0).stderr_has(&[LOST]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].expect_ready();
+    assert_eq!(cluster.cli(&["get", "boat"]).expect(0).stdout.trim(), "old");
+    cluster.cli(&["put", "boat", "newer"]).expect(0);
+}
+
+#[test]
+fn member_that_lost_writes_is_not_recovered_beside_a_quorum() {
+    require!(has_redis());
+    let (mut cluster, mut servers) = start(3);
+    cluster.wait_for_voters(&[0, 1, 2]);
+    lose_a_write(&mut cluster, &mut servers[0], &[0]);
+    cluster.leader_among(&[1, 2]);
+    let recover = cluster.cli(&["recover", &servers[0].url("n0"), "--yes", "--accept-data-loss"]);
+    recover.expect(77).stderr_has(&["needs no recovery", "Replace this node"]);
+    cluster.nodes[0].extra.push("--allow-weaker-durability".to_owned());
+    cluster.nodes[0].start();
+    assert_eq!(cluster.nodes[0].wait().code(), DAMAGED, "{}", cluster.nodes[0].log_tail());
+}
+
+#[test]
+fn cluster_that_lost_writes_is_recovered_from_one_node() {
+    require!(has_redis());
+    let (mut cluster, mut servers) = start(1);
+    cluster.wait_for_voters(&[0, 1, 2]);
+    lose_a_write(&mut cluster, &mut servers[0], &[0, 1, 2]);
+    cluster.cli(&["recover", &servers[0].url("n0"), "--yes", "--accept-data-loss"]).expect(0);
+    cluster.nodes[0].start();
+    let join = ["--join".to_owned(), cluster.nodes[0].address()];
+    for (at, node) in cluster.nodes.iter_mut().enumerate().skip(1) {
+        node.storage = Some(servers[0].url(&format!("new{at}")));
+        node.peers.clear();
+        node.extra.extend(join.clone());
+        node.start();
+    }
+    cluster.wait_for_voters(&[0, 1, 2]);
+    assert_eq!(cluster.cli_at(2, &["get", "boat"]).expect(0).stdout.trim(), "old");
+}
+
+#[test]
+fn namespace_that_lost_writes_opens_once_all_its_groups_are_recovered() {
+    require!(has_redis());
+    let cluster = Cluster::with_nodes(1, &[]);
+    let backup = cluster.folder().join("backup");
+    cluster.cli(&["backup", backup.to_str().unwrap()]).expect(0);
+    let server = Redis::start();
+    let url: StorageUrl = server.url("n").parse().unwrap();
+    let options = StoreOptions::default().allow_weaker_durability(true);
+    let open = || Recovery::open(&url, &options).unwrap();
+    for group in [1, 2] {
+        open().restore(group, File::open(&backup).unwrap()).unwrap();
+    }
+    server.command(&["HSET", "coracle:{n}:owner", "lost", "some writes"]).unwrap();
+
+    assert!(open().recover(1).unwrap_err().to_string().contains(LOST));
+    assert!(open().accept_data_loss().restore(3, File::open(&backup).unwrap()).unwrap_err().to_string().contains(LOST));
+    open().accept_data_loss().recover(1).unwrap();
+    assert!(open_store_with(&url, &options).is_err_and(|error| error.to_string().contains(LOST)));
+    assert_eq!(open().accept_data_loss().recover_all(|_| None).unwrap().len(), 2);
+    open_store_with(&url, &options).unwrap();
 }
 
 #[test]

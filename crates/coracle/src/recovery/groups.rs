@@ -11,7 +11,11 @@ use super::{
     quorum_loss::{load_survivor, recover_group, recover_store},
     restore::{Accepted, new_target, restore_group, with_new_store},
 };
-use crate::{BuildError, Groups, StorageUrl, StoreOptions, open::open_stopped, stored_machine};
+use crate::{
+    BuildError, Groups, StorageUrl, StoreOptions,
+    open::{LostWrites, open_to_recover},
+    stored_machine,
+};
 
 /// Restores backups, and recovers groups that have lost their quorum. Works with any state machine and any group.
 ///
@@ -37,6 +41,8 @@ pub struct Recovery {
     url: Option<(StorageUrl, StoreOptions)>,
     cluster_name: String,
     accepts_data_loss: bool,
+    /// The store's record of lost writes, and the clusters that they may belong to.
+    lost: Option<(LostWrites, Vec<ClusterId>)>,
 }
 
 /// A stopped group in a store, as listed by [`Recovery::groups`].
@@ -98,7 +104,8 @@ impl Recovery {
     /// Fails if the node is running, or if the store cannot be read.
     pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<Recovery, RecoveryError> {
         let url = Some((url.clone(), *options));
-        let mut recovery = Recovery { target: None, url, cluster_name: "coracle".to_owned(), accepts_data_loss: false };
+        let mut recovery =
+            Recovery { target: None, url, cluster_name: "coracle".to_owned(), accepts_data_loss: false, lost: None };
         recovery.open_store()?;
         Ok(recovery)
     }
@@ -110,7 +117,7 @@ impl Recovery {
     pub fn from_store(store: Arc<dyn Store>) -> Result<Recovery, RecoveryError> {
         let place = format!("the {} store", store.engine());
         let target = Some(target(store, place)?);
-        Ok(Recovery { target, url: None, cluster_name: "coracle".to_owned(), accepts_data_loss: false })
+        Ok(Recovery { target, url: None, cluster_name: "coracle".to_owned(), accepts_data_loss: false, lost: None })
     }
 
     /// Sets the [cluster name](crate::Builder::cluster) for a new store. An existing store keeps its name.
@@ -126,6 +133,9 @@ impl Recovery {
     ///
     /// It also lets [`Recovery::recover_with`] replace a [missing key-value store](RecoveryError::StoreMissing) with an
     /// empty one, which has no users.
+    ///
+    /// A Redis namespace that has lost acknowledged writes needs it too. A node can start there again once one
+    /// `Recovery` has recovered all its groups.
     #[must_use]
     pub fn accept_data_loss(mut self) -> Recovery {
         self.accepts_data_loss = true;
@@ -166,6 +176,7 @@ impl Recovery {
     pub fn restore(&mut self, group: u64, mut backup: impl Read) -> Result<RestoredGroup, RecoveryError> {
         let group = group_id(group)?;
         self.open_store()?;
+        self.check_not_lost()?;
         let cluster_name = &self.cluster_name;
         let mut restore = |target: &mut Target| {
             let _stopped = reserve(target, group)?;
@@ -235,6 +246,9 @@ impl Recovery {
         includes_store: bool,
     ) -> Result<RestoredGroup, RecoveryError> {
         let accepts_data_loss = self.accepts_data_loss;
+        if !accepts_data_loss {
+            self.check_not_lost()?;
+        }
         let target = self.existing()?;
         let group = group_id(group)?;
         let _stopped = reserve(target, group)?;
@@ -247,12 +261,32 @@ impl Recovery {
         };
         // An external state blocks on its futures, which would panic on a thread that runs async code.
         let recovered = thread::scope(|scope| scope.spawn(recover).join());
-        recovered.unwrap_or_else(|payload| panic::resume_unwind(payload))
+        let recovered = recovered.unwrap_or_else(|payload| panic::resume_unwind(payload))?;
+        self.forget_recovered_loss()?;
+        Ok(recovered)
+    }
+
+    fn check_not_lost(&self) -> Result<(), RecoveryError> {
+        self.lost.as_ref().map_or(Ok(()), |(lost, _)| Err(lost.error().into()))
+    }
+
+    /// Deletes the record of lost writes once no group can vote in its old cluster.
+    fn forget_recovered_loss(&mut self) -> Result<(), RecoveryError> {
+        if self.lost.is_none() {
+            return Ok(());
+        }
+        let groups = self.groups()?;
+        let recovered = self.lost.take_if(|(_, old)| groups.iter().all(|group| !old.contains(&group.cluster)));
+        Ok(recovered.map_or(Ok(()), |(lost, _)| lost.forget())?)
     }
 
     fn open_store(&mut self) -> Result<(), RecoveryError> {
-        if let (None, Some((url, options))) = (&self.target, &self.url) {
-            self.target = open_stopped(url, options)?.map(|store| target(store, url.to_string())).transpose()?;
+        if let (None, Some((url, options))) = (&self.target, &self.url)
+            && let Some((store, lost)) = open_to_recover(url, options)?
+        {
+            let target = target(store, url.to_string())?;
+            self.lost = lost.map(|lost| (lost, target.identity.groups().map(|(_, cluster)| cluster).collect()));
+            self.target = Some(target);
         }
         Ok(())
     }

@@ -10,10 +10,13 @@ use coracle_core::{Index, Membership, Recovered, Term, Withdrawal};
 use coracle_level::machine::LevelMachine;
 use coracle_node::internal::contradicted_by;
 use coracle_replica::Start;
-use coracle_storage::{Identity, LogStore, SnapshotSource, StateMachine};
+use coracle_storage::{Identity, LogStore, SnapshotSource, StateMachine, StorageError};
 
 use super::{GROUP, PIECE_BYTES, RecoveryError, check_format, replay};
-use crate::{StorageUrl, StoreOptions, open::open_stopped};
+use crate::{
+    StorageUrl, StoreOptions,
+    open::{LostWrites, open_to_recover},
+};
 
 /// A stopped node's key-value data. The store stays locked until this is dropped.
 ///
@@ -25,6 +28,7 @@ pub struct StoppedNode {
     machine: LevelMachine,
     log: Arc<dyn LogStore>,
     damaged_state: Option<String>,
+    lost: Option<LostWrites>,
     place: String,
     accepts_data_loss: bool,
 }
@@ -37,8 +41,10 @@ impl StoppedNode {
     pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<StoppedNode, RecoveryError> {
         let place = || url.to_string();
         let options = StoreOptions { is_for_backup: true, ..*options };
-        let store = open_stopped(url, &options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
-        let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
+        let (store, lost) = open_to_recover(url, &options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
+        let Some(identity) = store.identity()? else {
+            return Err(lost.map_or_else(|| RecoveryError::NoNode { place: place() }, |lost| lost.error().into()));
+        };
         check_format(identity.format())?;
         if !identity.clusters.contains_key(&GROUP) && identity.groups().next().is_some() {
             return Err(RecoveryError::OtherGroups { place: place() });
@@ -49,7 +55,7 @@ impl StoppedNode {
         let (mut machine, damaged_state) = replay::open_key_values(&*store, GROUP)?;
         let start = replay::load(&*store, GROUP, &mut machine, place())?;
         let log = store.log();
-        Ok(StoppedNode { identity, start, machine, log, damaged_state, place: place(), accepts_data_loss: false })
+        Ok(StoppedNode { identity, start, machine, log, damaged_state, lost, place: place(), accepts_data_loss: false })
     }
 
     /// Returns the node's identity.
@@ -88,6 +94,12 @@ impl StoppedNode {
         self.damaged_state.as_deref()
     }
 
+    /// Returns [`StorageError::Lost`] if the storage server is known to have lost acknowledged writes. The node then
+    /// refuses to start.
+    pub fn lost_writes(&self) -> Option<StorageError> {
+        self.lost.as_ref().map(LostWrites::error)
+    }
+
     /// Returns the latest membership in the log.
     pub fn membership(&self) -> Option<&Membership> {
         let Recovered { memberships, base, .. } = self.log();
@@ -106,8 +118,12 @@ impl StoppedNode {
     /// Checks that a backup would include the whole log.
     ///
     /// # Errors
-    /// [`RecoveryError::DamagedLog`] if the log continues after [`end`](StoppedNode::end).
+    /// [`RecoveryError::DamagedLog`] if the log continues after [`end`](StoppedNode::end), or the
+    /// [lost writes](StoppedNode::lost_writes).
     pub fn check_log(&self) -> Result<(), RecoveryError> {
+        if let Some(lost) = self.lost_writes() {
+            return Err(lost.into());
+        }
         let ((_, end), last) = (self.end(), self.log().last_index);
         if end < last {
             return Err(RecoveryError::DamagedLog { place: self.place.clone(), first: end.next(), last });
@@ -116,7 +132,7 @@ impl StoppedNode {
     }
 
     /// Lets [`backup`](StoppedNode::backup) omit a corrupt log entry and all later entries, including acknowledged
-    /// writes.
+    /// writes, and use data that has [lost writes](StoppedNode::lost_writes).
     #[must_use]
     pub fn accept_data_loss(self) -> StoppedNode {
         StoppedNode { accepts_data_loss: true, ..self }

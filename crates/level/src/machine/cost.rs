@@ -14,7 +14,7 @@ use super::{
 };
 use crate::machine::layout::RangeRows;
 use crate::{
-    api::{Condition, KeyRange, LeaseId, Ranked, RankingKeys, ReadRequest, Step, WriteRequest},
+    api::{Condition, KeyRange, LeaseId, Ranked, RankingKeys, ReadRequest, Step, WriteRequest, history::Operand},
     machine::command::{self, Outline, Query, decode_lookup, decode_query, decode_update},
 };
 
@@ -140,6 +140,8 @@ impl Estimate<'_> {
 
     fn conditions(&mut self, conditions: &[Condition]) -> Option<()> {
         conditions.iter().try_for_each(|condition| match condition {
+            // It may search the leased keys, whatever the range's size.
+            Condition::Compare(range, _, Operand::Lease(_)) if range.single_key().is_none() => None,
             Condition::Unchanged(range, _) | Condition::Compare(range, ..) if range.single_key().is_none() => {
                 self.range(range)
             }

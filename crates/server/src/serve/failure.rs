@@ -115,7 +115,7 @@ fn from_stop_reason(
         ),
         StopReason::Damaged(_) | StopReason::Storage(_) if matches!(args.storage, Some(StorageUrl::Redis(_))) => (
             "Check the Redis server's data and durability settings, and fix them first. If it has lost writes, the node \
-             will refuse to start, and must be replaced or restored from a backup. Then restart the node:"
+             will refuse to start, and must be replaced, or recovered with `coracle recover`. Then restart the node:"
                 .to_owned(),
             vec![again],
         ),

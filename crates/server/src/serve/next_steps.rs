@@ -85,12 +85,12 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
             None => new_directory("Stop the other process, or use different storage:", args),
         },
         StorageError::Damaged { .. } => damaged(args),
-        StorageError::Lost { .. } => (
+        StorageError::Lost { place, .. } => (
             "This node has lost acknowledged data and must not vote. To replace it, look up its ID with `coracle members`, remove it with `coracle leave`, \
              and start it with --join and a new namespace. With --replace-wiped on all nodes, a new namespace is enough. \
-             A single node must be restored from a backup. To start it despite the loss:"
+             If the cluster has no quorum without it, restore a backup into a new namespace, or create a new cluster from the data that is left:"
                 .to_owned(),
-            vec![with_switch(args, "allow-weaker-durability")],
+            vec![format!("coracle recover {}", quote(place))],
         ),
         StorageError::Invalid(_) if matches!(args.storage, Some(StorageUrl::Redis(_))) => (
             "Fix the Redis server's settings or the URL. \
@@ -439,7 +439,7 @@ pub(super) mod tests {
         let errors: Vec<(BuildError, &str)> = vec![
             (StorageError::Locked { place: place.clone() }.into(), "data-new"),
             (StorageError::damaged("d", "x").into(), "coracle doctor "),
-            (StorageError::Lost { place: place.clone(), what }.into(), "--allow-weaker-durability"),
+            (StorageError::Lost { place: place.clone(), what }.into(), "coracle recover c"),
             (io(io::ErrorKind::PermissionDenied).into(), "file:~/coracle-data"),
             (io(io::ErrorKind::Other).into(), "coracle doctor "),
             (StorageError::Full { place, needed: 5 }.into(), "coracle doctor "),

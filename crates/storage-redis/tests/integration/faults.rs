@@ -13,7 +13,7 @@ use crate::common::{
 };
 use coracle_core::{Entry, EntryBatch, Index, LogRead, NodeId, Term};
 use coracle_storage::{KvOp, LogBatch, ScanRange, StorageError, Store};
-use coracle_storage_redis::RedisStore;
+use coracle_storage_redis::{RedisOptions, RedisStore};
 use coracle_test_scope::{has_redis, require};
 use coracle_wait::wait_until;
 
@@ -61,19 +61,22 @@ fn c18_server_that_lost_writes_is_rejected() {
         let expected = ["lost acknowledged writes", "in lane \"log\" is number 3, expected number 4"];
         assert!(expected.iter().all(|part| text.contains(part)), "{text}");
         drop(store);
-        // A node that is started again no longer knows which writes it acknowledged. It must not open the store unless
-        // weaker durability is allowed.
-        for _ in 0..2 {
-            let again = RedisStore::open(&server.url("n1"), options());
-            match &again {
-                Err(StorageError::Lost { what, .. }) => assert!(what.contains("expected number 4"), "{what}"),
+        // A node that is started again no longer knows which writes it acknowledged, so no option may open the store.
+        let for_backup = RedisOptions { is_for_backup: true, ..weaker() };
+        for options in [options(), weaker(), for_backup] {
+            match RedisStore::open(&server.url("n1"), options.clone()) {
+                Err(StorageError::Lost { what, .. }) => {
+                    assert!(what.contains("expected number 4") && what.contains("coracle recover"), "{what}");
+                }
                 other => panic!("{other:?}"),
             }
+            let (store, lost) = RedisStore::open_to_recover(&server.url("n1"), options).unwrap();
+            assert!(lost.is_some(), "reading the data must keep the record");
+            assert_eq!(checked(&*store.log()), 3, "the remaining entries must not change");
         }
-        let accepted = RedisStore::open(&server.url("n1"), weaker()).unwrap();
-        assert_eq!(checked(&*accepted.log()), 3, "the remaining entries must not change");
-        drop(accepted);
-        assert_eq!(checked(&*server.open("n1").log()), 3, "the recorded loss must be deleted once it was accepted");
+        let (_, lost) = RedisStore::open_to_recover(&server.url("n1"), options()).unwrap();
+        lost.unwrap().forget().unwrap();
+        assert_eq!(checked(&*server.open("n1").log()), 3);
     }
 }
 
@@ -103,7 +106,7 @@ fn c18_emptied_server_is_rejected() {
         assert_lost(request(&store));
         drop(store);
         assert_lost(RedisStore::open(&server.url("n1"), options()));
-        write(&RedisStore::open(&server.url("n1"), weaker()).unwrap(), 1);
+        assert_lost(RedisStore::open(&server.url("n1"), weaker()));
     };
     check(|store| store.log().write(&[append(1)]));
     check(|store| store.log().read(GROUP, Index(1), Index(1), 100).map(drop));

@@ -20,8 +20,8 @@ use crate::common::exit::Outcome;
 
 /// Time by which deadlines are postponed, in milliseconds. It must exceed the lag.
 pub(super) const DELAY_MILLIS: i64 = 86_400_000;
-/// The latest deadline for a hash field, in Unix milliseconds.
-const FIELD_DEADLINE_MAX: i64 = (1 << 48) - 1;
+/// The latest deadline that Redis accepts for a hash field, in Unix milliseconds. It is in the year 4199.
+const FIELD_DEADLINE_MAX: i64 = (1 << 46) - 1;
 
 pub(super) fn unix_millis() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
@@ -47,8 +47,8 @@ impl Deadlines {
     /// Like [`Deadlines::for_key`], for a hash field.
     pub(super) fn for_field(&mut self, at: i64) -> i64 {
         self.has_fields = true;
-        // A deadline within a day of the maximum thus ends up a day before it, in the year 10889.
-        at.saturating_add(self.delay).min(FIELD_DEADLINE_MAX)
+        // Only a cluster gets a delay, and it accepts later deadlines.
+        at.min(FIELD_DEADLINE_MAX) + self.delay
     }
 
     /// Brings all postponed deadlines forward.
@@ -128,4 +128,18 @@ pub(super) fn field_deadlines(reader: &mut Connection, key: &Bytes, names: &[Byt
 
 fn deadlines_request(key: &Bytes, names: &[Bytes]) -> Request {
     [&request!["HPEXPIRETIME", key.clone(), "FIELDS", names.len().to_string()], names].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn field_deadline_stays_within_the_maximum_of_redis() {
+        let max = 70_368_744_177_663;
+        for (at, expected) in [(5, 5), (max, max), (max + 1, max), (i64::MAX, max)] {
+            assert_eq!(Deadlines::new(false).for_field(at), expected);
+            assert_eq!(Deadlines::new(true).for_field(at) - DELAY_MILLIS, expected);
+        }
+    }
 }

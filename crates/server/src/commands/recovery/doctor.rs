@@ -79,11 +79,12 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
 
 /// Checks a namespace on a storage server.
 fn check_server(cluster: &ClusterArgs, args: &DoctorArgs, url: &StorageUrl) -> Outcome {
-    // This fails if the server has lost writes. Opening it with weaker durability would erase the record of that.
-    drop(open_node(url)?);
-    // Only opening it like a node checks the server's settings and ACL.
-    let options = coracle::StoreOptions::default().allow_weaker_durability(args.allow_weaker_durability);
-    drop(coracle::open_store_with(url, &options).map_err(RecoveryError::from)?);
+    let has_lost_writes = open_node(url)?.lost_writes().is_some();
+    if !has_lost_writes {
+        // Only opening it like a node checks the server's settings and ACL.
+        let options = coracle::StoreOptions::default().allow_weaker_durability(args.allow_weaker_durability);
+        drop(coracle::open_store_with(url, &options).map_err(RecoveryError::from)?);
+    }
     let node = open_node(url)?;
     warn_of_other_groups(&node);
     let mut node = node.accept_data_loss();
@@ -259,6 +260,15 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Outcome<Ve
         } else {
             let step = "Replace this node, adding its usual options to the last command:";
             Problem { text, step, commands: known.replace() }
+        });
+    }
+    if let Some(lost) = known.node.lost_writes() {
+        let text = lost.to_string();
+        problems.push(if is_alone {
+            let step = "No other node has a copy. To create a new cluster from the data that is left:";
+            Problem { text, step, commands: vec![format!("coracle recover {place}")] }
+        } else {
+            Problem { text, step: "If the others have a quorum, replace the node:", commands: known.replace() }
         });
     }
     if let Some(damaged) = known.node.damaged_state() {

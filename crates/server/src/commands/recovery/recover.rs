@@ -9,17 +9,20 @@ use std::{
 
 use clap::Args;
 use coracle::{
-    RecoveryError, RestoredCluster,
+    Recovery, RecoveryError, RestoredCluster, StoppedNode, StorageUrl, StoreOptions,
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
     internal::{DirectorySwap, open_node},
-    level::Error,
+    level::{Error, Revision, machine::BackupSummary},
 };
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    LossArgs, RevisionArgs, as_json, blocking, describe, interrupted::check_not_split, salvage, source::directory,
+    LossArgs, RevisionArgs, as_json, blocking, describe,
+    interrupted::check_not_split,
+    lost_writes, salvage,
+    source::{directory, read},
 };
 use crate::common::{
     connect::{self, ClusterArgs},
@@ -36,6 +39,7 @@ Otherwise, stop one surviving node and run this command on its machine, with the
 The command shows where each survivor's log ends, explains what may be lost, and asks for confirmation.
 If the node's own data is damaged and writes would be missing, --yes also requires --accept-data-loss.
 The node then becomes the only member of a new cluster. Its old data is kept in DIRECTORY.old, or in DIRECTORY/recovery.old if DIRECTORY is a mount point.
+A Redis namespace is recovered in place.
 Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 If the command is interrupted, run it again.
 
@@ -46,7 +50,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = RECOVER_HELP)]
 pub(crate) struct RecoverArgs {
-    /// The node's data directory
+    /// The node's data directory, or its Redis storage URL
     #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
     pub(crate) directory: PathBuf,
     /// Skip the confirmation prompt
@@ -68,9 +72,15 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     if cluster.json && !args.yes {
         return Err(Failure::new(Code::Usage, "--json requires --yes, because it cannot prompt for confirmation"));
     }
+    let url = args.directory.to_str().filter(|text| text.starts_with("redis") && text.contains("://"));
+    if let Some(url) = url {
+        // The text may contain a password, which this error omits.
+        let url = url.parse::<StorageUrl>().map_err(|error| Failure::new(Code::Usage, error.to_string()))?;
+        return recover_namespace(cluster, &args, url).await;
+    }
     if let Some(swap) = DirectorySwap::interrupted(&args.directory) {
         let old = swap.old.clone();
-        return report(cluster, &blocking(move || Ok(swap.resume()?)).await?, &old, None);
+        return report(cluster, &blocking(move || Ok(swap.resume()?)).await?.into(), Some(&old), None);
     }
     check_not_split(&args.directory)?;
     let place = args.directory.display().to_string();
@@ -87,18 +97,60 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     let opened = url.clone();
     let node = blocking(move || Ok(open_node(&opened)?)).await;
     let node = node.map_err(|failure| salvage::suggest(failure, Some(&swap.path)))?;
+    let (node, peers) = approve(cluster, &args, node, &url).await?;
+    let old = swap.old.clone();
+    let restored = blocking(move || Ok(swap.run(node, args.start.requested())?)).await?;
+    args.start.warn_if_repeatable(restored.revision);
+    report(cluster, &restored.into(), Some(&old), peers.as_deref())
+}
+
+/// Recovers a namespace on a Redis server, in place.
+async fn recover_namespace(cluster: &ClusterArgs, args: &RecoverArgs, url: StorageUrl) -> Outcome {
+    if args.start.requested().is_some() {
+        let hint = "Omit it, or use `coracle restore` to copy this namespace into a new one.";
+        return Err(Failure::new(Code::Usage, "--revision requires a data directory").hint(hint));
+    }
+    let opened = url.clone();
+    let node = blocking(move || Ok(open_node(&opened)?)).await?;
+    let (mut node, peers) = approve(cluster, args, node, &url).await?;
+    let created = blocking(move || {
+        // The old data is not kept, so it is verified first.
+        let backup = read(node.backup()?, None, |_| Ok(()))?.key_values;
+        let backup = backup.ok_or_else(|| Failure::new(Code::Internal, "the node has no key-value data"))?;
+        drop(node);
+        // The node checks the server's durability when it starts.
+        let options = StoreOptions::default().allow_weaker_durability(true);
+        let group = Recovery::open(&url, &options)?.accept_data_loss().recover(1)?;
+        Ok(Created { cluster: group.cluster, node: group.node, backup, revision: Revision(group.index.0) })
+    });
+    let created = created.await?;
+    args.start.warn_if_repeatable(created.revision);
+    report(cluster, &created, None, peers.as_deref())
+}
+
+/// Checks that the node should be recovered, and gets consent to any loss. Returns the node and its peer address.
+async fn approve(
+    cluster: &ClusterArgs,
+    args: &RecoverArgs,
+    node: StoppedNode,
+    url: &StorageUrl,
+) -> Outcome<(StoppedNode, Option<String>)> {
     if node.has_other_groups() {
         // Replacing the directory would drop them.
         return Err(RecoveryError::OtherGroups { place: url.to_string() }.into());
     }
     let members = node.membership().cloned().unwrap_or_else(|| Membership::of_voters([]));
-    let survey =
-        Survey { own: node.identity().node, end: node.end(), is_complete: node.log().damaged.is_empty(), members };
+    let has_lost_writes = match url {
+        StorageUrl::File { path, .. } | StorageUrl::Sled { path } => lost_writes::recorded(path)?.is_some(),
+        _ => node.lost_writes().is_some(),
+    };
+    let is_complete = node.log().damaged.is_empty();
+    let survey = Survey { own: node.identity().node, end: node.end(), is_complete, has_lost_writes, members };
     // The credentials are read once: they may come from a pipe.
     let options = connect::survey_options(cluster)?;
     let others = check_others(cluster, &options, &survey).await?;
     // Without --yes, the operator reads the warning before confirming.
-    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node, &url)?;
+    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node, url)?;
     if !cluster.json {
         out::line(survey.table(&others))?;
         out::line(survey.explain(&others))?;
@@ -109,10 +161,7 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
         check_others(cluster, &options, &survey).await?;
     }
     let peers = survey.members.node(survey.own).and_then(|own| own.addresses.first().cloned());
-    let old = swap.old.clone();
-    let restored = blocking(move || Ok(swap.run(node, args.start.requested())?)).await?;
-    args.start.warn_if_repeatable(restored.revision);
-    report(cluster, &restored, &old, peers.as_deref())
+    Ok((node, peers))
 }
 
 /// The last log entry's term and index on each of the other surviving nodes.
@@ -124,6 +173,8 @@ struct Survey {
     end: (Term, Index),
     /// Whether the log has no damage. Otherwise this node cannot vote.
     is_complete: bool,
+    /// Whether this node is known to have lost acknowledged writes, and refuses to start.
+    has_lost_writes: bool,
     members: Membership,
 }
 
@@ -167,7 +218,9 @@ async fn ask_others(cluster: &ClusterArgs, options: &ClientOptions, survey: &Sur
         if let Some(leader) = status.leader_id {
             let text = format!("the cluster needs no recovery: node {} is its leader", NodeId(leader));
             let show = format!("coracle members --endpoints {}", view.endpoint);
-            return Err(Failure::new(Code::Refused, text).steps("Restart this node. To check the cluster:", [show]));
+            let verb = if survey.has_lost_writes { "Replace" } else { "Restart" };
+            let advice = format!("{verb} this node. To check the cluster:");
+            return Err(Failure::new(Code::Refused, text).steps(&advice, [show]));
         }
         let end = client.log_end(&view.endpoint).await;
         let pb::LogEndResponse { term, index, .. } = end.map_err(|error| {
@@ -194,7 +247,8 @@ impl Survey {
 
     /// Checks that the cluster cannot continue, and that no other node is a better source.
     fn check(&self, others: &LogEnds) -> Outcome {
-        let is_left = |id: &NodeId| others.contains_key(id) || (*id == self.own && self.is_complete);
+        let can_vote = self.is_complete && !self.has_lost_writes;
+        let is_left = |id: &NodeId| others.contains_key(id) || (*id == self.own && can_vote);
         let has_majority = |voters: &[NodeId]| 2 * voters.iter().filter(|id| is_left(id)).count() > voters.len();
         let voters: Vec<NodeId> = self.members.voters().collect();
         if has_majority(&voters) && (!self.members.is_joint() || has_majority(&self.members.outgoing)) {
@@ -267,8 +321,23 @@ fn confirm() -> Outcome {
     Err(Failure::new(Code::Refused, "not confirmed; nothing was changed"))
 }
 
-fn report(cluster: &ClusterArgs, restored: &RestoredCluster, old: &Path, peers: Option<&str>) -> Outcome {
-    let RestoredCluster { cluster: created, node, backup, revision, .. } = restored;
+/// The new cluster.
+struct Created {
+    cluster: ClusterId,
+    node: NodeId,
+    backup: BackupSummary,
+    revision: Revision,
+}
+
+impl From<RestoredCluster> for Created {
+    fn from(RestoredCluster { cluster, node, backup, revision, .. }: RestoredCluster) -> Created {
+        Created { cluster, node, backup, revision }
+    }
+}
+
+/// Prints the result. `old` is where a directory's old data is kept.
+fn report(cluster: &ClusterArgs, created: &Created, old: Option<&Path>, peers: Option<&str>) -> Outcome {
+    let Created { cluster: created, node, backup, revision } = created;
     let summary = json!({
         "cluster": created.to_string(),
         "node": node.to_string(),
@@ -276,13 +345,14 @@ fn report(cluster: &ClusterArgs, restored: &RestoredCluster, old: &Path, peers: 
         "revision": revision.0,
     });
     let join = peers.unwrap_or("ADDRESS");
+    let place = if old.is_some() { "directory" } else { "namespace" };
+    let old = old.map(|old| format!(" Its old data is in {}.", old.display())).unwrap_or_default();
     let text = format!(
         "created cluster {created} with {}\n\
          It continues from revision {revision}.\n\
-         Start this node as before. Its old data is in {}.\n\
-         To add more nodes, start each with an empty directory and --join {join}.",
-        describe(backup),
-        old.display()
+         Start this node as before.{old}\n\
+         To add more nodes, start each with an empty {place} and --join {join}.",
+        describe(backup)
     );
     out::result(cluster, summary, text)
 }
@@ -294,7 +364,7 @@ mod tests {
     /// Returns the answer of [`Survey::check`] on node 1, whose log ends at index 9 in term 2.
     fn check(voters: &[u64], is_complete: bool, others: &[(u64, u64, u64)]) -> Outcome {
         let members = Membership::of_voters(voters.iter().map(|id| NodeId(*id)));
-        let survey = Survey { own: NodeId(1), end: (Term(2), Index(9)), is_complete, members };
+        let survey = Survey { own: NodeId(1), end: (Term(2), Index(9)), is_complete, has_lost_writes: false, members };
         let remaining = |(id, term, index): &(u64, u64, u64)| (NodeId(*id), (Term(*term), Index(*index)));
         let others = others.iter().map(remaining).collect();
         assert_eq!(survey.table(&others).lines().count(), voters.len() + 1);
@@ -319,7 +389,13 @@ mod tests {
     fn possible_loss_is_explained_if_nodes_are_missing() {
         let explain = |members: &[u64]| {
             let members = Membership::of_voters(members.iter().map(|id| NodeId(*id)));
-            let survey = Survey { own: NodeId(1), end: (Term(2), Index(9)), is_complete: false, members };
+            let survey = Survey {
+                own: NodeId(1),
+                end: (Term(2), Index(9)),
+                is_complete: false,
+                has_lost_writes: false,
+                members,
+            };
             survey.explain(&BTreeMap::new())
         };
         assert!(explain(&[1]).contains("is damaged") && !explain(&[1]).contains("will be lost"));
