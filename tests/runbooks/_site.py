@@ -130,7 +130,6 @@ class Site:
         self.run(start.block(2))
         until("the nodes are ready", lambda: all(self.path("/run/service/ready", host).exists() for host in NODES))
         self.run(users.block())
-        until("the first consistency check", lambda: self.run(users.inline("coracle verify")))
         self.check()
 
     def members(self) -> dict[str, Any]:

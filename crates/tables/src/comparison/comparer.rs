@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::{NodeId, Role, Status, Time};
 
 use super::{
-    ComparisonFeed,
+    Comparison, ComparisonFeed,
     feed::State,
     protocol::{Member, Message, Report, Round, Trigger},
 };
@@ -15,6 +15,9 @@ use super::{
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Delay between a verdict and the follow-up comparison that checks the rebuilt replica.
 const FOLLOW_UP: Duration = Duration::from_secs(5);
+/// Time after a node's start, and after the last verdict, at which a replica that has not been compared asks for a
+/// comparison. The nodes of a rolling restart share one if they start within this time.
+const FIRST_AFTER: Duration = Duration::from_secs(300);
 /// A member may take this many times as long as the slowest one that has reported.
 const SLOWNESS_MAX: u32 = 4;
 
@@ -23,6 +26,8 @@ const SLOWNESS_MAX: u32 = 4;
 #[non_exhaustive]
 pub struct ComparerOptions {
     /// Interval between periodic comparisons, or `None` to disable them. Default: one hour.
+    ///
+    /// A node that has just started waits five minutes at most.
     pub interval: Option<Duration>,
     /// Time that the leader waits for an unreachable member. Default: 3 s.
     ///
@@ -46,6 +51,9 @@ pub struct Comparer {
     finished: (u64, Time),
     open: Option<OpenRound>,
     proposed: Option<(Message, Time)>,
+    /// Whether a comparison has opened at this node's request. Only the first is early, so that a replica that never
+    /// reports a hash does not keep the others busy.
+    has_started_one: bool,
 }
 
 /// The open round's progress, timed by this node's clock.
@@ -61,7 +69,7 @@ struct OpenRound {
 impl Comparer {
     /// Creates the comparer for the node that is [attached](ComparisonFeed::attach) to `feed`.
     pub fn new(feed: ComparisonFeed, options: ComparerOptions, now: Time) -> Comparer {
-        Comparer { feed, options, finished: (0, now), open: None, proposed: None }
+        Comparer { feed, options, finished: (0, now), open: None, proposed: None, has_started_one: false }
     }
 
     /// Returns whether a comparison was in progress at the last poll. The driver should then poll more often.
@@ -104,6 +112,9 @@ impl Comparer {
         if state.table.last_round() > self.finished.0 {
             self.finished = (state.table.last_round(), now);
         }
+        if let (Some(Round { trigger, .. }), Some((Message::Start(asked), _))) = (&state.table.open, &self.proposed) {
+            self.has_started_one |= trigger == asked;
+        }
         self.open = state.table.open.as_ref().map(|round| {
             let new = OpenRound { index: round.index, seen_at: now, hashes: 0, slowest: Duration::ZERO };
             let open = self.open.filter(|open| open.index == round.index).unwrap_or(new);
@@ -120,14 +131,16 @@ impl Comparer {
             return waited >= self.options.interval.map_or(FOLLOW_UP, |interval| interval.min(FOLLOW_UP));
         }
         let Some(interval) = self.options.interval else { return false };
+        // A restarted replica reloads its state from disk, where it may have changed in the meantime.
+        let has_reported = |last: &Comparison| last.replicas.iter().any(|it| it.id == status.id.0 && it.hash.is_some());
+        let was_compared = state.is_hashed && table.last.as_ref().is_some_and(has_reported);
+        let is_first_due = !was_compared && !self.has_started_one && waited >= FIRST_AFTER;
         // Using log time preserves the schedule across restarts.
         let (written, written_at) = self.feed.written();
-        if waited.max(Duration::from_millis(written_at.saturating_sub(table.finished_at))) < interval {
+        if !is_first_due && waited.max(Duration::from_millis(written_at.saturating_sub(table.finished_at))) < interval {
             return false;
         }
         let Some(last) = &table.last else { return status.role == Role::Leader };
-        // A restarted replica reloads its state from disk, where it may have changed in the meantime.
-        let was_compared = state.is_hashed && last.replicas.iter().any(|it| it.id == status.id.0 && it.hash.is_some());
         let has_suspect_left = last.suspects.iter().any(|id| status.membership.node(NodeId(*id)).is_none());
         !was_compared || (status.role == Role::Leader && (written > last.revision.0 || has_suspect_left))
     }

@@ -330,6 +330,58 @@ fn idle_cluster_compares_only_after_a_write_or_a_restart() {
     }
 }
 
+const MINUTE: Duration = Duration::from_secs(60);
+
+impl Group {
+    fn with_default_options() -> Group {
+        let mut group = Group::new();
+        (0..3).for_each(|at| group.restart_with_default_options(at));
+        group
+    }
+
+    fn restart_with_default_options(&mut self, at: usize) {
+        self.restart(at, self.replicas[at].store.clone());
+        let replica = &mut self.replicas[at];
+        replica.comparer = Comparer::new(replica.machine.comparisons(), ComparerOptions::default(), self.now);
+    }
+
+    /// Drives the comparers for some minutes. Returns the verdicts that were reached meanwhile.
+    fn verdicts(&mut self, minutes: usize) -> Vec<Verdict> {
+        let mut last = self.run(Duration::ZERO);
+        let mut next = || self.run(MINUTE).filter(|latest| last.replace(latest.clone()).as_ref() != Some(latest));
+        (0..minutes).filter_map(|_| next()).map(|comparison| comparison.verdict).collect()
+    }
+}
+
+#[test]
+fn c29_replicas_are_compared_once_soon_after_a_start_or_a_rolling_restart() {
+    let mut group = Group::with_default_options();
+    assert_eq!((group.verdicts(4), group.verdicts(2)), (vec![], vec![Verdict::Agreed]));
+    group.append([put("c", None)]);
+    assert_eq!(group.verdicts(20), []);
+    for at in [2, 1, 0] {
+        group.restart_with_default_options(at);
+        assert_eq!(group.verdicts(1), []);
+    }
+    assert_eq!((group.verdicts(3), group.verdicts(70)), (vec![Verdict::Agreed], vec![]));
+}
+
+#[test]
+fn c29_replica_that_misses_its_first_comparison_waits_for_the_interval() {
+    let mut group = Group::with_default_options();
+    assert_eq!(group.verdicts(6), [Verdict::Agreed]);
+    group.restart_with_default_options(2);
+    let before = group.log.len();
+    for _ in 0..360 {
+        if group.log.len() == before {
+            group.run(Duration::from_secs(1));
+        }
+    }
+    let snapshot = group.replicas[0].snapshot();
+    group.replicas[2].machine.install(Index(group.log.len() as u64), &mut &snapshot[..]).unwrap();
+    assert_eq!((group.verdicts(55), group.verdicts(10)), (vec![Verdict::Incomplete], vec![Verdict::Agreed]));
+}
+
 #[test]
 fn damage_found_while_hashing_stops_the_replica() {
     let mut group = Group::new();
