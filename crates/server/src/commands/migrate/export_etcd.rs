@@ -4,6 +4,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashSet},
     mem,
+    ops::Bound,
     time::{Duration, Instant},
 };
 
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::{
     client::ClientTls,
-    level::{KeyRange, LeaseId, LeaseStatus, Level, Scan, Snapshot},
+    level::{KeyRange, LeaseId, LeaseStatus, Level, Scan, Snapshot, history::RangeQuery},
 };
 use coracle_etcd::{Code as StatusCode, Status, pb};
 use coracle_redis::copy::Row;
@@ -38,11 +39,15 @@ use crate::{
 const BATCH_MAX: (usize, usize) = (128, 1 << 20);
 /// Number of concurrent reads.
 const READS_AHEAD: usize = 16;
+/// Number of keys per read when looking for changes.
+const CHECKED_KEYS: usize = 500;
+/// Remaining TTL up to which a missing key counts as expired, since the node that reports it may lag.
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 /// Prefix for the rows in which the Redis port keeps everything but the strings in database 0.
 const REDIS_ROWS: &[u8] = b"!redis!";
 
 const HELP: &str = "\
-Stop the cluster's writers first: the command copies one revision, and later writes are not included.
+Stop the cluster's writers first: the command copies one revision, and exits with 65 if a key has changed by its end.
 Leases keep their IDs, and each starts with its full TTL. A key with a TTL is attached to a new lease.
 etcd assigns new revisions. Users, roles and past revisions are not copied.
 Whatever cannot be copied, such as a Redis collection, is named on standard error, and the command then exits with 65.
@@ -88,6 +93,7 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
         first_lease: unix_millis() << 20,
     };
     let copied = export.copy(&view.snapshot, &leases).await;
+    let change = if copied.is_ok() { find_change(&level, &view.snapshot).await } else { Ok(None) };
     view.release(&level).await;
     connect::close(level).await;
     copied.map_err(report::incomplete)?;
@@ -95,7 +101,43 @@ pub(super) async fn run(cluster: &ClusterArgs, args: &ExportEtcdArgs) -> Outcome
     let leases = leases.len() as u64;
     let counts = format!("{} and {}", text::count(keys, "key", "keys"), text::count(leases, "lease", "leases"));
     let json = json!({ "keys": keys, "leases": leases, "revision": revision });
-    export.report.finish(cluster, json, format_args!("exported {counts} at revision {revision}"))
+    export.report.finish_checked(cluster, json, format_args!("exported {counts} at revision {revision}"), change)
+}
+
+/// Describes the first change since the snapshot, other than an expiry or the Redis port's own work.
+async fn find_change(level: &Level, snapshot: &Snapshot) -> Outcome<Option<String>> {
+    let mut copied = snapshot.scan(KeyRange::all()).keys();
+    loop {
+        let mut keys = copied.next_many(CHECKED_KEYS).await?;
+        if keys.is_empty() {
+            break;
+        }
+        let mut exists = level.contains_many(&keys).await?.into_iter();
+        keys.retain(|key| exists.next() == Some(false) && !key.starts_with(REDIS_ROWS));
+        for (key, ttl) in keys.iter().zip(snapshot.times_to_live(&keys).await?) {
+            let has_expired = ttl.flatten().is_some_and(|left| left <= EXPIRY_TOLERANCE);
+            if !has_expired && snapshot.get(key).await?.is_some_and(|value| Row::of(key, &value) == Row::Plain) {
+                return Ok(Some(format!("{} was deleted", key_name(0, key))));
+            }
+        }
+    }
+    let mut query = RangeQuery { limit: CHECKED_KEYS as u64, values: false, ..RangeQuery::new(KeyRange::all()) };
+    loop {
+        let page = level.query(query.clone()).await?;
+        for record in page.records.iter().filter(|record| record.value.modified > snapshot.revision()) {
+            let is_written = match level.get(&record.key).await?.map(|value| Row::of(&record.key, &value)) {
+                Some(Row::Plain) => true,
+                // A hash also changes when its fields expire, and the older collections have been reported.
+                Some(Row::Head(_)) => record.value.created > snapshot.revision(),
+                _ => false,
+            };
+            if is_written {
+                return Ok(Some(format!("{} was written", key_name(0, &record.key))));
+            }
+        }
+        let Some(last) = page.records.last().filter(|_| page.more) else { return Ok(None) };
+        query.range.from = Bound::Excluded(last.key.clone());
+    }
 }
 
 fn failed(status: Status) -> Failure {

@@ -10,6 +10,7 @@ use redis::{FromRedisValue, Value};
 use super::{
     connection::{Connection, error_text, number, words},
     deadlines::{Deadlines, field_deadlines, for_each, unix_millis},
+    fingerprints::{Copied, Fingerprint},
     loader::{LIMITS, Loader, Sink},
     remote::{self, RemoteArgs},
     report::{self, Report},
@@ -27,7 +28,7 @@ const DUMPED_BYTES_MAX: u64 = 1 << 20;
 const PAGE_LEN: usize = 128;
 
 const HELP: &str = "\
-Stop the cluster's writers first: each key is read at a different moment.
+Stop the cluster's writers first: the command reads all keys again at the end, and exits with 65 if one has changed.
 Copies all databases, with TTLs, consumer groups and functions, to Redis 6 or later, or to Valkey.
 Whatever cannot be copied is named on standard error, and the command then exits with 65.
 
@@ -70,33 +71,117 @@ pub(super) fn run(cluster: &ClusterArgs, args: &ExportRedisArgs) -> Outcome {
         target.require_empty(true)?;
     }
     let mut loader = Loader::new(target, Deadlines::new(false), args.overwrite)?;
-    let (json, summary) =
-        copy(&mut source, &mut loader).and_then(|()| loader.finish("exported")).map_err(report::incomplete)?;
+    let copied = copy(&mut source, &mut loader).map_err(report::incomplete)?;
+    let (json, summary) = loader.finish("exported").map_err(report::incomplete)?;
     let evicted = loader.target.evicted;
     if evicted > 0 {
         let problem = format!("it has evicted {}; raise its maxmemory", text::count(evicted, "key", "keys"));
         return Err(report::incomplete(Failure::new(Code::Refused, format!("{}: {problem}", server.name))));
     }
-    loader.target.report.finish(cluster, json, summary)
+    let change = find_change(&mut source, &mut loader.target.report, copied);
+    loader.target.report.finish_checked(cluster, json, summary, change)
 }
 
-fn copy(source: &mut Connection, loader: &mut Loader) -> Outcome {
-    match source.ask(&request!["FUNCTION", "DUMP"])? {
-        Value::BulkString(payload) => rdb::read_functions(&payload, LIMITS, |code| loader.library(code))?,
-        reply => match error_text(&reply).unwrap_or_default() {
-            error if error.contains("scripting is disabled") => {}
-            error => loader.target.report.problem("functions", format_args!("not copied: {error}"))?,
-        },
-    }
+/// Copies the functions and the keys. Returns what is needed to check them later.
+fn copy(source: &mut Connection, loader: &mut Loader) -> Outcome<(Vec<Bytes>, Copied)> {
+    let libraries = libraries(source)?.or_else(|error| {
+        loader.target.report.problem("functions", format_args!("not copied: {error}")).map(|()| Vec::new())
+    })?;
+    libraries.iter().try_for_each(|code| loader.library(code.clone()))?;
     let databases = source.databases()?;
     let total = databases.iter().map(|(_, keys)| keys).sum();
-    databases.into_iter().try_for_each(|(database, _)| {
-        source.scan_keys(database, |source, names| copy_keys(source, loader, database, names, total))
-    })
+    let mut copied = Copied::new();
+    for (database, _) in databases {
+        source.scan_keys(database, |source, names| {
+            let page = read_keys(source, database, names, &mut |key, kind, read| {
+                loader.target.report.keys("copying", loader.keys, Some((loader.keys, total)))?;
+                let mut is_read = false;
+                loader.key(key, kind, |sink| {
+                    is_read = true;
+                    read(sink).map(|()| None)
+                })?;
+                // A key that the loader skips needs a fingerprint too.
+                if is_read { Ok(()) } else { read(&mut |_| Ok(())) }
+            })?;
+            copied.add(page)
+        })?;
+    }
+    Ok((libraries, copied))
 }
 
-fn copy_keys(source: &mut Connection, loader: &mut Loader, database: u64, names: Vec<Bytes>, total: u64) -> Outcome {
-    let show = |loader: &mut Loader| loader.target.report.keys("copying", loader.keys, Some((loader.keys, total)));
+/// Reads the source again. Describes the first change that expiry and lease renewals do not explain.
+fn find_change(
+    source: &mut Connection,
+    report: &mut Report,
+    (copied_libraries, copied): (Vec<Bytes>, Copied),
+) -> Outcome<Option<String>> {
+    if libraries(source)?.unwrap_or_default() != copied_libraries {
+        return Ok(Some("a function was loaded or deleted".to_owned()));
+    }
+    let now = |source: &mut Connection| -> Outcome<i64> {
+        let (seconds, micros): (i64, i64) = source.call(&request!["TIME"])?;
+        Ok(seconds.saturating_mul(1000).saturating_add(micros / 1000))
+    };
+    let databases = source.databases()?;
+    let total = databases.iter().map(|(_, keys)| keys).sum();
+    let mut check = copied.into_check()?;
+    let mut keys = 0;
+    let mut changed = None;
+    for (database, _) in databases {
+        source.scan_keys(database, |source, names| {
+            report.keys("checking", keys, Some((keys, total)))?;
+            keys += names.len() as u64;
+            if changed.is_none() {
+                let page = read_keys(source, database, names, &mut |_, _, read| read(&mut |_| Ok(())))?;
+                changed = check.page(page, now(source)?)?;
+            }
+            Ok(())
+        })?;
+    }
+    if changed.is_none() {
+        changed = check.finish(now(source)?)?;
+    }
+    Ok(changed.map(|key| format!("{key} was written or deleted")))
+}
+
+/// Returns the functions' source code, or the error with which the port has refused it.
+fn libraries(source: &mut Connection) -> Outcome<Result<Vec<Bytes>, String>> {
+    let mut libraries = Vec::new();
+    match source.ask(&request!["FUNCTION", "DUMP"])? {
+        Value::BulkString(payload) => rdb::read_functions(&payload, LIMITS, |code| -> Outcome {
+            libraries.push(code);
+            Ok(())
+        })?,
+        reply => match error_text(&reply).unwrap_or_default() {
+            error if error.contains("scripting is disabled") => {}
+            error => return Ok(Err(error)),
+        },
+    }
+    Ok(Ok(libraries))
+}
+
+/// Passes a key's items to a sink.
+type Read<'a> = &'a mut dyn FnMut(Sink<'_>) -> Outcome;
+
+/// Calls `each` for the keys that still exist, which must read each of them once. Returns their fingerprints.
+fn read_keys(
+    source: &mut Connection,
+    database: u64,
+    names: Vec<Bytes>,
+    each: &mut dyn FnMut(&Key, Kind, Read<'_>) -> Outcome,
+) -> Outcome<Vec<Fingerprint>> {
+    let mut prints = Vec::new();
+    let mut visit = |key: &Key, kind: Kind, read: Read<'_>| -> Outcome {
+        let mut print = Fingerprint::new(key, kind);
+        each(key, kind, &mut |sink| {
+            read(&mut |item| {
+                print.add(&item);
+                sink(item)
+            })
+        })?;
+        prints.push(print);
+        Ok(())
+    };
     let usage: Vec<_> = names.iter().map(|name| request!["MEMORY", "USAGE", name.clone()]).collect();
     let sizes: Vec<Option<u64>> = source.call_all(&usage)?;
     let deadlines: Vec<i64> = source.call_all(&for_each("PEXPIRETIME", &names))?;
@@ -108,9 +193,11 @@ fn copy_keys(source: &mut Connection, loader: &mut Loader, database: u64, names:
     }
     let dumps: Vec<_> = small.iter().map(|key| request!["DUMP", key.name.clone()]).collect();
     source.pipeline(&dumps, |at, reply| {
-        show(loader)?;
         match reply {
-            Value::BulkString(payload) => loader.payload(&small[at], &payload)?,
+            Value::BulkString(payload) => {
+                let open = || rdb::Payload::open(&payload, LIMITS);
+                visit(&small[at], open()?.kind(), &mut |sink| open()?.read(sink))?;
+            }
             Value::Nil => {}
             // The estimate was too low.
             _ => large.push(small[at].clone()),
@@ -118,7 +205,6 @@ fn copy_keys(source: &mut Connection, loader: &mut Loader, database: u64, names:
         Ok(())
     })?;
     for key in &large {
-        show(loader)?;
         let kind = match &*source.call::<String>(&request!["TYPE", key.name.clone()])? {
             "none" => continue,
             "string" => Kind::String,
@@ -129,9 +215,9 @@ fn copy_keys(source: &mut Connection, loader: &mut Loader, database: u64, names:
             "stream" => Kind::Stream,
             _ => return Err(source.unexpected(b"TYPE")),
         };
-        loader.key(key, kind, |sink| read_pages(source, &key.name, kind, sink).map(|()| None))?;
+        visit(key, kind, &mut |sink| read_pages(source, &key.name, kind, sink))?;
     }
-    Ok(())
+    Ok(prints)
 }
 
 fn read_pages(source: &mut Connection, key: &Bytes, kind: Kind, sink: Sink<'_>) -> Outcome {

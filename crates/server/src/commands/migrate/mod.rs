@@ -15,6 +15,7 @@ mod differences;
 mod etcd;
 mod export_etcd;
 mod export_redis;
+mod fingerprints;
 mod follow;
 mod import;
 mod info;
@@ -32,6 +33,7 @@ use clap::Subcommand;
 pub(crate) use self::{
     etcd::Etcd,
     import::{ImportRedisArgs, import_redis},
+    report::{key_name, require_unchanged},
 };
 use self::{export_etcd::ExportEtcdArgs, export_redis::ExportRedisArgs};
 use crate::common::{connect::ClusterArgs, exit::Outcome};

@@ -120,10 +120,22 @@ impl Report {
         let problems = text::count(self.problems, "problem", "problems");
         Err(Failure::new(Code::Damaged, format!("the copy differs from its source: see the {problems} above")))
     }
+
+    /// Like [`Report::finish`], with the result of the search for a change to the source.
+    pub(super) fn finish_checked(
+        &self,
+        cluster: &ClusterArgs,
+        json: Json,
+        text: impl Display,
+        change: Outcome<Option<String>>,
+    ) -> Outcome {
+        let finished = self.finish(cluster, json, text);
+        require_unchanged(change).and(finished)
+    }
 }
 
 /// Names a key in a message.
-pub(super) fn key_name(database: u64, key: &[u8]) -> String {
+pub(crate) fn key_name(database: u64, key: &[u8]) -> String {
     let shown = text::line(&key[..key.len().min(SHOWN_BYTES)]);
     let more = if key.len() > SHOWN_BYTES { "…" } else { "" };
     let place = if database == 0 { String::new() } else { format!(" in database {database}") };
@@ -134,6 +146,15 @@ pub(super) fn key_name(database: u64, key: &[u8]) -> String {
 pub(super) fn not_empty(name: &str, content: &str, advice: &str) -> Failure {
     Failure::new(Code::NotHeld, format!("{name} is not empty: it has {content}"))
         .hint(format!("Nothing was copied. {advice}."))
+}
+
+/// Fails if the search after a copy has found a change to the source, or has failed itself.
+pub(crate) fn require_unchanged(change: Outcome<Option<String>>) -> Outcome {
+    let unchecked = |it: Failure| it.note("The copy is finished, but lacks any changes that were made meanwhile.");
+    let Some(change) = change.map_err(unchecked)? else { return Ok(()) };
+    Err(Failure::new(Code::Damaged, format!("the source changed during the copy: {change}")).hint(
+        "The copy is finished, but lacks such changes. Stop the source's writers, empty the target, and run the command again.",
+    ))
 }
 
 /// Adds the state of the target to a failure in the middle of a move.

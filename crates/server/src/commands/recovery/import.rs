@@ -40,7 +40,7 @@ const SHOWN_BYTES: usize = 200;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const HELP: &str = "\
-Stop etcd's writers first: the command copies one revision, and later writes are not included.
+Stop etcd's writers first: the command copies one revision, and exits with 65 if a key has changed by its end.
 Keys keep their revisions, versions and leases, and each lease starts with its full TTL. Users, roles and past revisions are not copied.
 A key over 4 KiB, or with a value over --max-value-size, is reported and skipped, and the exit code is 65.
 --credentials and the TLS options apply to etcd.
@@ -89,10 +89,12 @@ pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
     };
     let value_bytes_max = usize::try_from(max_value_size).unwrap_or(usize::MAX);
     let limits = Limits { value_bytes_max, batch_bytes_max: Limits::CEILING.batch_bytes_max, ..Limits::default() };
-    let (file, skipped) = copy(&mut open(args, &addresses)?, &limits).await?;
+    let mut etcd = open(args, &addresses)?;
+    let Copied { file, skipped, revision, keys_by_lease } = copy(&mut etcd, &limits).await?;
     let backup = file.path().display().to_string();
     let start = RevisionArgs::default();
     restore(args, RestoreArgs { backup, storage, cluster, start, ..RestoreArgs::default() }).await?;
+    migrate::require_unchanged(find_change(&mut etcd, revision, keys_by_lease).await.map_err(failed))?;
     out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
     if skipped == 0 {
         return Ok(());
@@ -138,23 +140,68 @@ fn open(args: &ClusterArgs, addresses: &[String]) -> Outcome<Etcd> {
     Etcd::new(addresses, &options, login, timeout)
 }
 
-/// Writes all keys at the first page's revision to a temporary backup. Also returns the number of keys that it has left
-/// out, because no client could write them again.
-async fn copy(etcd: &mut Etcd, limits: &Limits) -> Outcome<(NamedTempFile, u64)> {
+/// A temporary backup of etcd.
+struct Copied {
+    file: NamedTempFile,
+    /// Number of keys that were left out, because no client could write them again.
+    skipped: u64,
+    revision: i64,
+    /// Number of keys that etcd had, by lease ID or 0.
+    keys_by_lease: BTreeMap<i64, u64>,
+}
+
+/// Returns the key at which the next page starts.
+fn next_key(response: &pb::RangeResponse) -> Option<Bytes> {
+    response.kvs.last().filter(|_| response.more).map(|last| Bytes::from([&last.key[..], b"\0"].concat()))
+}
+
+async fn time_to_live(etcd: &mut Etcd, id: i64) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+    etcd.retry(async |it| it.call("lease/timetolive", pb::LeaseTimeToLiveRequest { id, keys: false }).await).await
+}
+
+/// Describes a change after the `copied` revision, other than the end of a lease. `missing` starts as the number of
+/// copied keys by lease.
+async fn find_change(etcd: &mut Etcd, copied: i64, mut missing: BTreeMap<i64, u64>) -> Result<Option<String>, Status> {
+    let mut from = Some(Bytes::from_static(b"\0"));
+    while let Some(key) = from {
+        let response = etcd.range(pb::RangeRequest { keys_only: true, ..page(key, 0) }).await?;
+        if response.header.is_some_and(|header| header.revision == copied) {
+            return Ok(None);
+        }
+        from = next_key(&response);
+        for found in response.kvs {
+            if found.mod_revision > copied {
+                return Ok(Some(format!("{} was written", migrate::key_name(0, &found.key))));
+            }
+            missing.entry(found.lease).and_modify(|keys| *keys = keys.saturating_sub(1));
+        }
+    }
+    for (lease, keys) in missing.into_iter().filter(|(_, keys)| *keys > 0) {
+        // Only a lease that has ended has no granted TTL.
+        if lease == 0 || time_to_live(etcd, lease).await?.granted_ttl > 0 {
+            return Ok(Some(format!("{} deleted", text::count(keys, "key was", "keys were"))));
+        }
+    }
+    Ok(None)
+}
+
+/// Writes all keys at the first page's revision to a temporary backup.
+async fn copy(etcd: &mut Etcd, limits: &Limits) -> Outcome<Copied> {
     let mut response = etcd.range(page(Bytes::from_static(b"\0"), 0)).await.map_err(failed)?;
     let cannot_write = |error| Failure::io("cannot write a temporary file", &error);
     let revision = response.header.map_or(0, |header| header.revision);
     let mut file = NamedTempFile::new().map_err(cannot_write)?;
     let mut leases = BTreeSet::new();
     let mut skipped = 0;
+    let mut keys_by_lease = BTreeMap::new();
     let mut backup = BackupWriter::new(Revision(revision.unsigned_abs()));
     let bar = progress::bar("{bar:30} {pos}/{len} keys, {eta} left");
     bar.set_length(response.count.unsigned_abs());
     loop {
-        let next =
-            response.kvs.last().filter(|_| response.more).map(|last| Bytes::from([&last.key[..], b"\0"].concat()));
+        let next = next_key(&response);
         for pb::KeyValue { key, create_revision, mod_revision, version, value, lease } in response.kvs {
             bar.inc(1);
+            *keys_by_lease.entry(lease).or_default() += 1;
             if let Err(error) = limits.check_lengths([(&key[..], value.len())].into_iter()) {
                 let shown = text::line(&key[..key.len().min(SHOWN_BYTES)]);
                 let more = if key.len() > SHOWN_BYTES { "…" } else { "" };
@@ -176,14 +223,12 @@ async fn copy(etcd: &mut Etcd, limits: &Limits) -> Outcome<(NamedTempFile, u64)>
     leases.extend(listed.leases.iter().map(|lease| LeaseId(lease.id.cast_unsigned())));
     let mut ttls = BTreeMap::new();
     for id in leases {
-        let request = pb::LeaseTimeToLiveRequest { id: id.0.cast_signed(), keys: false };
-        let lease: pb::LeaseTimeToLiveResponse =
-            etcd.retry(async |it| it.call("lease/timetolive", request).await).await.map_err(failed)?;
+        let lease = time_to_live(etcd, id.0.cast_signed()).await.map_err(failed)?;
         // A lease that has expired since the copied revision expires again, with its keys, a second after startup.
         ttls.insert(id, Duration::from_secs(lease.granted_ttl.max(1).unsigned_abs()));
     }
     etcd.confirm().await.map_err(failed)?;
     bar.finish_and_clear();
     file.write_all(&backup.finish(&ttls)).map_err(cannot_write)?;
-    Ok((file, skipped))
+    Ok(Copied { file, skipped, revision, keys_by_lease })
 }

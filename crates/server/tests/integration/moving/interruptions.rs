@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 
 use super::*;
 
+mod changed_source;
 mod lost_replies;
 
 /// Starts a proxy that lets `rule` decide on all data, and does not tell one side when the other has closed a
