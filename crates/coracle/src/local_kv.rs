@@ -23,7 +23,7 @@ use coracle_level::{
         Answer, Backend, Call, ChangeStream, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
         ended_watch,
     },
-    wire::{Decode, EncodedCall, encode_call, encode_ordered},
+    wire::{Decode, EncodedCall, Query, encode_call, encode_ordered, encode_query_of},
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
@@ -69,6 +69,8 @@ pub struct LocalKv {
     pub(crate) changes: Option<ChangeFeed>,
     backups: Option<BackupFeed>,
     procedures: Option<Arc<ProcedureFeed>>,
+    /// See [`LocalReplica::procedure_snapshots`].
+    holds_for_procedures: bool,
     /// Whether this node has applied the switch to a cluster format with updates and watches.
     has_updates: Arc<AtomicBool>,
     pub(crate) users: Option<UserFeed>,
@@ -94,6 +96,7 @@ impl LocalKv {
             compatible_key_bytes_max: compatible_key_bytes_max(&node.status().engine),
             node,
             procedures: None,
+            holds_for_procedures: false,
             awaited_since,
             limits,
             session_limits,
@@ -143,7 +146,13 @@ impl LocalKv {
         }
         // Only commands name an author, and looking it up is not free.
         let author = if call.read_at().is_some() { None } else { self.author() };
-        encode_call(call, author, self.user, self.session_limits)
+        let is_for_procedure = self.holds_for_procedures && matches!(call, Call::Snapshot { .. });
+        Ok(match encode_call(call, author, self.user, self.session_limits)? {
+            EncodedCall::Query(_, at, decode) if is_for_procedure => {
+                EncodedCall::Query(encode_query_of(self.user, &Query::HoldForProcedure), at, decode)
+            }
+            encoded => encoded,
+        })
     }
 
     fn encode_ordered(&self, previous: u64, write: Call) -> Result<EncodedCall> {
@@ -420,6 +429,10 @@ impl LocalReplica for Replica {
 
     fn watch_without_large_deletes(&self, spec: WatchSpec) -> Option<ChangeStream> {
         Some(self.kv.changes.as_ref()?.watch_without_large_deletes(spec))
+    }
+
+    fn procedure_snapshots(&self) -> Option<Arc<dyn coracle_level::store::Kv>> {
+        Some(Arc::new(LocalKv { holds_for_procedures: true, ..self.kv.clone() }))
     }
 
     async fn wait_for_support(&self) {

@@ -75,7 +75,7 @@ pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<Li
         let header = store.header(page.latest);
         Ok(Listing::Whole(convert::range_response(&request, page, header), memory))
     };
-    match store.range(at, query.clone()).await {
+    match store.client_range(at, query.clone()).await {
         Ok(mut page) if !is_cut(&page, query.limit) => {
             page.more &= page.count > page.records.len() as u64;
             whole(page, None)

@@ -1,6 +1,6 @@
 //! Read-only transactions, which read the history at one revision instead of going through the log.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, future::ready};
 
 use coracle_kv::{
     Condition, Error, KeyRange, ReadAt, Revision,
@@ -47,7 +47,8 @@ pub(crate) async fn evaluate(
     let at =
         if operations().next().is_some() && operations().all(is_stale) { ReadAt::Stale } else { ReadAt::Linearizable };
     for _ in 0..=RESTARTS_MAX {
-        let revision = store.range(at, latest_query()).await.map_err(status)?.latest;
+        let latest = store.range(at, latest_query()).await.map_err(status)?.latest;
+        let revision = without_expired_keys(store, &ranges, latest).await.map_err(status)?;
         let mut collector = Collector::new(store);
         // As in etcd, the client needs permission for both branches.
         let checks = stream::iter(ranges.clone()).map(|range| async move { store.probe(&range).await.map(drop) });
@@ -62,6 +63,16 @@ pub(crate) async fn evaluate(
         }
     }
     Ok(None)
+}
+
+/// Returns a revision from `latest` on, whose `ranges` contain no key that had expired by `latest`.
+async fn without_expired_keys(store: &Store, ranges: &[KeyRange], latest: Revision) -> coracle_kv::Result<Revision> {
+    let wait = |range| {
+        let query = RangeQuery { limit: 0, values: false, count: false, ..RangeQuery::new(range) };
+        store.client_range(ReadAt::Stale, query)
+    };
+    let pages = stream::iter(ranges.to_vec()).map(wait).buffer_unordered(PROBES_MAX);
+    pages.try_fold(latest, |latest, page| ready(Ok(latest.max(page.latest)))).await
 }
 
 impl<'a> Plan<'a> {

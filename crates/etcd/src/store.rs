@@ -76,6 +76,22 @@ impl Store {
         page
     }
 
+    /// Like [`Store::range`], for a client's query. If that asks for the current keys, it waits until none of them has
+    /// expired. Only a leader can delete those, so a serializable read without one gets the last revision as it is.
+    pub(crate) async fn client_range(&self, at: ReadAt, mut query: RangeQuery) -> coracle_kv::Result<RangePage> {
+        if at == ReadAt::Stale && query.revision.is_none() {
+            match self.kv.lookup(at, ReadRequest::Range(Box::new(query.clone()))).await {
+                Ok(found) => return found.value.try_into(),
+                Err(Error::Busy { .. }) if self.cluster.state().await.leader.is_none() => {
+                    query.revision = Some(self.probe(&query.range).await?);
+                }
+                Err(error) if !error.is_retryable() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        self.range(at, query).await
+    }
+
     /// Checks that the client may read a range. Returns the latest revision at which this node applied a change.
     pub(crate) async fn probe(&self, range: &KeyRange) -> coracle_kv::Result<Revision> {
         let from = Position::before(Revision(u64::MAX));

@@ -134,6 +134,10 @@ impl LocalReplica for CombinedKv {
         Some(self.combined.feeds.changes.watch_without_large_deletes(spec))
     }
 
+    fn procedure_snapshots(&self) -> Option<Arc<dyn Kv>> {
+        self.local().ok()?.replica()?.procedure_snapshots()
+    }
+
     async fn wait_for_support(&self) {
         if let Some(replica) = self.local().ok().and_then(|local| local.replica()) {
             replica.wait_for_support().await;

@@ -40,6 +40,7 @@ async fn expect_one_content(read: impl AsyncFn(&Client) -> pb::RangeResponse) {
         seen.insert((revision(response.header), response.count));
     }
     for (revision, keys) in seen {
+        assert!(keys == 0 || keys == 8000, "revision {revision} shows {keys} keys that have expired");
         let again = range(&etcd.client, pb::RangeRequest { revision, ..count() }).await.unwrap();
         assert_eq!(again.count, keys, "revision {revision}");
     }
@@ -47,7 +48,10 @@ async fn expect_one_content(read: impl AsyncFn(&Client) -> pb::RangeResponse) {
 
 #[tokio::test]
 async fn range_shows_the_content_of_its_revision() {
-    expect_one_content(async |client| range(client, count()).await.unwrap()).await;
+    for serializable in [false, true] {
+        let request = || pb::RangeRequest { serializable, ..count() };
+        expect_one_content(async |client| range(client, request()).await.unwrap()).await;
+    }
 }
 
 #[tokio::test]

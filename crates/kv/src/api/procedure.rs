@@ -395,6 +395,12 @@ pub trait LocalReplica: Send + Sync {
         None
     }
 
+    /// Returns a store whose snapshots are for a [`StateReader`] only. They need not wait until expired keys have been
+    /// deleted, because it omits those. The store checks no permissions.
+    fn procedure_snapshots(&self) -> Option<Arc<dyn crate::store::Kv>> {
+        None
+    }
+
     /// Waits until procedures are supported, if the cluster is new and about to switch its format.
     async fn wait_for_support(&self);
 }

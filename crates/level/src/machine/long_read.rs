@@ -3,7 +3,7 @@
 //! The first step is small, and runs on the machine's thread. A read that needs more pins its revision, and continues
 //! on any thread while the machine applies entries.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
@@ -36,6 +36,8 @@ const LATER_STEP: Budget = Budget { rows: 1024, bytes: 1 << 20 };
 const SMALL_STEP: Budget = Budget { rows: 6, bytes: 16 << 10 };
 /// Maximum number of keys in one count. Clients count larger ranges with a scan, which no single deadline limits.
 const COUNTED_KEYS_MAX: usize = 20_000_000;
+/// The answer to a read that would show an expired key. Clients retry it until the backlog has been deleted.
+pub(super) const AWAIT_EXPIRY: Error = Error::Busy { retry_after: Duration::from_millis(20) };
 
 /// A read with its progress.
 pub(super) enum Task {
@@ -68,8 +70,7 @@ pub(super) enum Task {
 
 impl Task {
     pub(super) fn count(range: KeyRange) -> Task {
-        let limits = PageLimits { entries: usize::MAX, bytes: usize::MAX, values: false };
-        Task::Count { pager: Pager::new(range, false, limits), count: 0 }
+        Task::Count { pager: headers(range), count: 0 }
     }
 
     fn encode_error(&self, error: Error) -> Bytes {
@@ -90,18 +91,33 @@ struct LongRead {
     hidden: Clears,
     /// Taken before the read leaves the machine's thread.
     pin: Option<SnapshotPin>,
+    /// The keys that must be checked before the task runs, and the key time by which none may have expired.
+    unchecked: Option<(Pager, LogTime)>,
     task: Task,
 }
 
 impl LevelMachine {
     /// Starts a read at `at`, which must be readable.
     pub(super) fn begin_read(&self, at: Option<Revision>, task: Task, cap: usize) -> Fallible<Queried> {
+        self.begin_listing(at, None, task, cap)
+    }
+
+    /// Like [`LevelMachine::begin_read`]. With `checked`, reads the current revision as the history keeps it, and fails
+    /// with [`AWAIT_EXPIRY`] if that range has a due key.
+    pub(super) fn begin_listing(
+        &self,
+        at: Option<Revision>,
+        checked: Option<KeyRange>,
+        task: Task,
+        cap: usize,
+    ) -> Fallible<Queried> {
         let revision = at.unwrap_or(Revision(self.applied.0));
+        let unchecked = checked.map(headers).zip(self.expiry.expired_at());
         let kv = self.kv.clone();
         let pins = self.past.pins.clone();
-        let expired_at = self.view(at).expired_at;
+        let expired_at = self.view(at).expired_at.filter(|_| unchecked.is_none());
         let hidden = self.past.hidden.clears.clone();
-        let mut read = LongRead { kv, pins, at, revision, expired_at, hidden, pin: None, task };
+        let mut read = LongRead { kv, pins, at, revision, expired_at, hidden, pin: None, unchecked, task };
         if let Some(answer) = self.with_cap(cap, |kv| read.run(kv, limit(FIRST_STEP, SMALL_STEP)))? {
             return Ok(Queried::Answer(answer));
         }
@@ -126,6 +142,9 @@ impl LongRead {
         let is_pinned = self.at.is_some() || self.pin.is_some();
         let pinned = is_pinned.then_some(PinnedRevision { revision: revision.0, pins: &self.pins });
         let view = View { kv, pinned, expired_at: self.expired_at, hidden: &self.hidden };
+        if !check_expiry(&mut self.unchecked, view, budget)? {
+            return Ok(None);
+        }
         let reply = |reply| Some(encode_answer(&Ok(reply)));
         let found = |value| Some(encode_found(&Ok(Versioned { value, revision })));
         Ok(match &mut self.task {
@@ -195,6 +214,23 @@ impl QueryJob for LongRead {
         let lost = self.at.filter(|_| !matches!(self.task, Task::Range(..) | Task::Events(_)));
         Ok(Some(self.task.encode_error(lost.map_or_else(replaced, Error::SnapshotGone))))
     }
+}
+
+fn headers(range: KeyRange) -> Pager {
+    Pager::new(range, false, PageLimits { entries: usize::MAX, bytes: usize::MAX, values: false })
+}
+
+/// Checks keys until the budget is spent, and fails if one has expired. Returns whether all have been checked.
+fn check_expiry(unchecked: &mut Option<(Pager, LogTime)>, view: View<'_>, budget: Budget) -> Fallible<bool> {
+    let Some((pager, time)) = unchecked else { return Ok(true) };
+    let more = pager.advance(view, budget)?;
+    if pager.take_entries().iter().any(|(_, value)| value.head.is_expired(Some(*time))) {
+        return Err(AWAIT_EXPIRY.into());
+    }
+    if more == Some(false) {
+        *unchecked = None;
+    }
+    Ok(unchecked.is_none())
 }
 
 fn scan_page(pager: &mut Pager, view: View<'_>, budget: Budget) -> Result<Option<ScanPage>> {

@@ -10,7 +10,7 @@ use super::{
     LevelMachine,
     head::{KeyExpiry, ValueHead},
     layout, leases,
-    long_read::Task,
+    long_read::{AWAIT_EXPIRY, Task},
     past::history::EVENT_PAGE_BYTES,
     read::{PageLimits, Pager, PinnedRevision, View},
     transaction::{Failure, Fallible, separate},
@@ -86,7 +86,8 @@ impl LevelMachine {
                 (at, Task::Contains { keys, found: Vec::new() })
             }
             Query::Page { at, scan } => (at, Task::Page(self.pager(scan))),
-            Query::Hold => {
+            Query::Hold if self.keeps_due_keys() => return Err(AWAIT_EXPIRY.into()),
+            Query::Hold | Query::HoldForProcedure => {
                 // Such pins are not replicated, so their quotas apply in every cluster format.
                 let actor = self.users.actor(user)?;
                 let max = self.options.holds_max;
@@ -118,11 +119,11 @@ impl LevelMachine {
         View { kv: &*self.kv, pinned, expired_at, hidden: &self.past.hidden.clears }
     }
 
-    /// Returns the current revision if it has due keys that are visible in the history or at a replicated pin. A
-    /// listing must then include them too, because it may be resumed or repeated at that revision.
-    fn revision_with_due_keys(&self) -> Option<Revision> {
-        let is_kept = || self.past.history.is_enabled() || self.past.pins.is_replicated(self.applied.0);
-        (self.expiry.expired_at().is_some() && is_kept()).then_some(Revision(self.applied.0))
+    /// Returns whether the current revision has due keys that are visible in the history or at a replicated pin. A
+    /// listing or a snapshot cannot omit them then, because it may be resumed or repeated at that revision (C41).
+    fn keeps_due_keys(&self) -> bool {
+        self.expiry.expired_at().is_some()
+            && (self.past.history.is_enabled() || self.past.pins.is_replicated(self.applied.0))
     }
 
     fn pager(&self, scan: ScanSpec) -> Pager {
@@ -152,10 +153,11 @@ impl LevelMachine {
             ReadRequest::Count(range) => return self.begin_read(at, Task::count(range), cap),
             ReadRequest::Range(mut query) => {
                 query.revision.map_or(Ok(()), |revision| self.past.history.check(revision, self.applied.0))?;
-                query.revision = query.revision.or(at).or_else(|| self.revision_with_due_keys());
-                let at = query.revision;
-                let read = Box::new(self.range_read(*query)?);
-                return self.begin_read(at, Task::Range(read, ReadResponse::Range), cap);
+                let at = query.revision.or(at);
+                let checked = (at.is_none() && self.keeps_due_keys()).then(|| query.range.clone());
+                query.revision = at.or(checked.as_ref().map(|_| revision));
+                let task = Task::Range(Box::new(self.range_read(*query)?), ReadResponse::Range);
+                return self.begin_listing(at, checked, task, cap);
             }
             ReadRequest::Events(query) => return read_events(query, EVENT_PAGE_BYTES),
             ReadRequest::ManyEvents { query, bytes_max } => return read_events(query, bytes_max as usize),
@@ -179,11 +181,12 @@ impl LevelMachine {
             },
             ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease, cap)?),
             ReadRequest::Open { scan, hold: _ } => {
-                let at = at.or_else(|| self.revision_with_due_keys());
+                let range = || KeyRange { from: scan.from.clone(), to: scan.to.clone() };
+                let checked = (at.is_none() && self.keeps_due_keys()).then(range);
                 let pager = self.pager(scan);
                 let actor = self.users.actor(user);
                 let holds_max = self.options.holds_max;
-                return self.begin_read(at, Task::Open { pager, user, actor, holds_max }, cap);
+                return self.begin_listing(at, checked, Task::Open { pager, user, actor, holds_max }, cap);
             }
             _ => unknown_variant(),
         };

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, sync::Arc};
 
-use coracle_kv::{Error, Result, Revision};
+use coracle_kv::{Error, Level, Result, Revision, Snapshot};
 use coracle_listener::{Purpose, Reservation};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
@@ -28,6 +28,15 @@ impl Default for Threads {
     }
 }
 
+/// Pins the latest revision. With the history, an ordinary snapshot would wait until all expired keys are deleted.
+async fn pin(caller: &Caller) -> Result<Snapshot> {
+    let replica = caller.replica.as_ref().filter(|(_, state)| state.has_history());
+    match replica.and_then(|(replica, _)| replica.procedure_snapshots()) {
+        Some(kv) => Level::new(kv).snapshot().await,
+        None => caller.db.snapshot().await,
+    }
+}
+
 /// Calls `work`, with a pinned revision if `is_pinned`. Returns its result and the memory that it has reserved.
 ///
 /// If `work` runs short of memory, its result is discarded. It runs again once there is room, and waits for that
@@ -45,7 +54,7 @@ pub(super) async fn run<T: Send + 'static>(
         let own = caller.account.thread().await;
         let script = if has_scripts { threads.scripts.clone().acquire_owned().await.ok() } else { None };
         let permits = (own, script, threads.all.clone().acquire_owned().await.ok());
-        let snapshot = if is_pinned { Some(caller.db.snapshot().await?) } else { None };
+        let snapshot = if is_pinned { Some(pin(caller).await?) } else { None };
         let at = snapshot.as_ref().map(|snapshot| snapshot.revision());
         let work = work.clone();
         let running = spawn_blocking(move || {

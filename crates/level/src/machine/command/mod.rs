@@ -108,6 +108,8 @@ pub enum Query {
     Hold,
     /// Releases one pin on a revision. Releasing an unpinned revision is not an error.
     Release(Revision),
+    /// Like [`Query::Hold`], but never waits for expired keys to be deleted, since a procedure omits them itself.
+    HoldForProcedure,
 }
 
 /// A query's result.
@@ -191,7 +193,7 @@ fn query_bytes(query: &Query) -> usize {
         Query::GetMany { at, keys } | Query::ContainsMany { at, keys } => {
             14 + if at.is_some() { 8 } else { 0 } + keys.iter().map(|key| 8 + key.len()).sum::<usize>()
         }
-        Query::Page { .. } | Query::Hold | Query::Release(_) => BUFFER_BYTES,
+        Query::Page { .. } | Query::Hold | Query::HoldForProcedure | Query::Release(_) => BUFFER_BYTES,
     }
 }
 

@@ -14,6 +14,7 @@ use crate::{
         Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, ScanSpec, Step, StepResult, Transaction,
         WriteRequest, WriteResponse,
         history::{HistoryCommand, RangeQuery, Retention},
+        procedure::StateReader,
     },
     machine::command::{decode_found, encode_lookup},
 };
@@ -301,13 +302,47 @@ fn revision_in_the_history_has_one_content_during_a_backlog() {
         assert!(get(machine, at, "k002000").unwrap().is_some(), "{when}");
     };
     expect_all(&mut machine, "while it is current");
-    assert_eq!((listed(&mut machine, None), get(&mut machine, None, "k002000")), ([1500; 2], Ok(None)));
-    pin(&mut machine);
-    expect_all(&mut machine, "while a snapshot holds it");
+    decode_answer(&machine.query(&encode_query(&Query::HoldForProcedure)).unwrap()).unwrap();
+    assert!(machine.procedures().get(b"k002000", at).unwrap().is_none());
+    expect_all(&mut machine, "while a procedure holds it");
     (1..=2).for_each(|later| pass(&mut machine, DUE + later));
     let newest = Revision(machine.applied.0);
     update(&mut machine, WriteRequest::History(HistoryCommand::Compact(newest))).unwrap();
-    expect_all(&mut machine, "when only the snapshot remains");
+    expect_all(&mut machine, "when only the pin remains");
+}
+
+/// Returns whether a range query and a scan, each for the first current key in a range, are told to retry.
+fn must_wait(machine: &mut LevelMachine, range: KeyRange) -> [bool; 2] {
+    let query = RangeQuery { limit: 1, ..RangeQuery::new(range.clone()) };
+    let scan = ScanSpec { from: range.from, to: range.to, reverse: false, limit: 1, values: false };
+    [ReadRequest::Range(Box::new(query)), ReadRequest::Open { scan, hold: SECOND }].map(|lookup| {
+        match decode_found(&machine.query(&encode_lookup(None, &lookup)).unwrap()) {
+            Ok(_) => false,
+            Err(Error::Busy { .. }) => true,
+            Err(error) => panic!("unexpected {error}"),
+        }
+    })
+}
+
+#[test]
+fn c41_current_listing_waits_only_for_the_due_keys_in_its_range() {
+    let mut machine = open(&Observed::new(), 9);
+    update(&mut machine, WriteRequest::History(HistoryCommand::Enable(Retention::default()))).unwrap();
+    transact(&mut machine, puts("a", 2000, Expiry::After(60 * SECOND))).unwrap();
+    transact(&mut machine, puts("k", 2500, TTL)).unwrap();
+    pass(&mut machine, DUE);
+    // The later pages would be read at the same revision.
+    assert_eq!(must_wait(&mut machine, KeyRange::all()), [true; 2]);
+    assert_eq!(must_wait(&mut machine, KeyRange::key("k002000")), [true; 2]);
+    assert_eq!(must_wait(&mut machine, KeyRange::prefix("a")), [false; 2]);
+    assert_eq!(must_wait(&mut machine, KeyRange::key("k000000")), [false; 2]);
+    assert_eq!(get(&mut machine, None, "k002000"), Ok(None));
+    let held = decode_answer(&machine.query(&encode_query(&Query::Hold)).unwrap());
+    assert!(matches!(held, Err(Error::Busy { .. })), "{held:?}");
+    (1..=2).for_each(|later| pass(&mut machine, DUE + later));
+    let snapshot = Some(pin(&mut machine));
+    assert_eq!([None, snapshot].map(|at| count(&mut machine, at)), [2000, 2000].map(ReadResponse::Count));
+    assert_eq!(must_wait(&mut machine, KeyRange::all()), [false; 2]);
 }
 
 #[test]
@@ -319,7 +354,7 @@ fn replicated_pin_has_one_content_during_a_backlog() {
     update(&mut machine, WriteRequest::Pin { hold: SECOND, revision: None }).unwrap();
     // The scan would continue at the pinned revision.
     let pinned = Some(Revision(machine.applied.0));
-    assert_eq!([None, pinned].map(|at| listed(&mut machine, at)), [[1500; 2]; 2]);
+    assert_eq!((must_wait(&mut machine, KeyRange::all()), listed(&mut machine, pinned)), ([true; 2], [1500; 2]));
 }
 
 #[test]
