@@ -9179,6 +9179,10 @@ pub struct NodeDetails {
     /// Why the node fails its readiness check. Unset if it is ready.
     #[prost(string, optional, tag = "11")]
     pub not_ready: ::core::option::Option<::prost::alloc::string::String>,
+    /// The earliest Unix time, in milliseconds, at which the clock for key deadlines can have read zero. Unset before
+    /// cluster format 21, and unless a majority of the voters has agreed on the time of day.
+    #[prost(int64, optional, tag = "12")]
+    pub log_start_ms: ::core::option::Option<i64>,
 }
 /// One member's name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

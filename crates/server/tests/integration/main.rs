@@ -14,6 +14,7 @@ mod moving;
 #[cfg(target_os = "linux")]
 mod open_files;
 mod partial_failures;
+mod partial_restore;
 mod privacy;
 mod replacing;
 mod scripts;

@@ -129,6 +129,7 @@ impl LocalNode {
             certificate_expiry_ms: expiry.map(unix_ms),
             last_backup_ms,
             not_ready: self.diagnosis().critical().map(|problem| problem.cause.clone()),
+            log_start_ms: self.node.kv().replica().and_then(|replica| Some(replica.state().unix_start()?.0)),
         }
     }
 

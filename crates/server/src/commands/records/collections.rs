@@ -91,7 +91,7 @@ pub(crate) fn require_none_skipped(skipped: u64) -> Outcome {
 }
 
 /// Returns the cluster's log time.
-pub(super) async fn log_time(level: &Level) -> Outcome<Duration> {
+pub(crate) async fn log_time(level: &Level) -> Outcome<Duration> {
     match level.kv().lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
         ReadResponse::Deadlines { now, .. } => Ok(now),
         _ => Err(connect::mismatched().into()),
@@ -346,7 +346,8 @@ impl<'a> CollectionWriter<'a> {
                         self.level.transact(copier.abort(previous)).await?;
                     }
                     if previous.is_none() || is_atomic {
-                        return Ok(Err(error.into()));
+                        let text = format!("cannot store collection \"{key}\": {error}");
+                        return Ok(Err(Failure::new(Code::Refused, text)));
                     }
                     let text =
                         format!("collection \"{key}\" was deleted because it could only be partly copied: {error}");

@@ -19,7 +19,7 @@ use clap::ValueEnum;
 use coracle::level::store::Limits;
 
 pub(crate) use self::{
-    collections::{CollectionWriter, Written, require_none_skipped, warn_of_forged_head},
+    collections::{CollectionWriter, Written, log_time, require_none_skipped, warn_of_forged_head},
     dump::{DumpArgs, dump},
     load::{LoadArgs, load},
     spool::Spool,

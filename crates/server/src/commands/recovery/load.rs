@@ -3,31 +3,36 @@
 use std::{
     collections::HashSet,
     fs, io, mem,
-    time::{Duration, SystemTime},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use coracle::{
+    client::Client,
     core::LogTime,
     level::{
-        Condition, Expiry, KeyRange, Level, Step, Transaction, WriteBatch,
+        Condition, Error, Expiry, KeyRange, Level, Step, Transaction, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
         procedure::{is_client_key, split_claim},
+        store::WriteRequest,
     },
-    storage::{Result, StorageError},
+    storage::StorageError,
 };
 use coracle_redis::copy::{Row, SCRIPTS, with_prefix, without_reserved};
+use futures_util::future::select_ok;
 use serde_json::json;
 use tempfile::NamedTempFile;
-use tokio::sync::mpsc;
+use tokio::{runtime::Handle, sync::mpsc};
 
 use super::{LossArgs, archive::PointArgs, blocking, source::Source};
 use crate::{
-    commands::records::{CollectionWriter, Record, Spool, Written, require_none_skipped, warn_of_forged_head},
+    commands::records::{
+        CollectionWriter, Record, Spool, Written, log_time, require_none_skipped, warn_of_forged_head,
+    },
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
         input, out,
-        text::count,
+        text::{self, count},
     },
 };
 
@@ -76,7 +81,8 @@ pub(super) async fn load(
         let text = format!("{option} cannot be used with standard input or a pipe, because the backup is read twice");
         return Err(Failure::new(Code::Usage, text).hint("Write the backup to a file first."));
     }
-    let level = connect::level(cluster)?;
+    let client = connect::client(cluster)?;
+    let level = connect::level_on(client.clone(), cluster.timeout());
     if selection.is_whole() && !selection.overwrites {
         selection.keeps_scripts = level.prefix(SCRIPTS).limit(1).next().await.transpose()?.is_some();
     }
@@ -84,13 +90,14 @@ pub(super) async fn load(
     let read = {
         let backup = backup.clone();
         let selection = selection.clone();
+        let level = level.clone();
         blocking(move || {
             let saved = save_replayed(&backup, &point)?;
             let open = || match &saved {
                 Some(file) => Ok(Source::of_reader(&backup, input::open(file.path())?)),
                 None => Source::open(&backup, loss),
             };
-            read_keys(open, &selection, sender)
+            read_keys(open, || Handle::current().block_on(wall_time(&client, &level)), &selection, sender)
         })
     };
     let Selection { prefix, overwrites, .. } = &selection;
@@ -123,6 +130,24 @@ pub(super) async fn load(
     require_none_skipped(skipped)
 }
 
+/// Returns the earliest time that it can be on the cluster's wall clock, or `None` if the cluster has none (C41).
+async fn wall_time(client: &Client, level: &Level) -> Outcome<Option<SystemTime>> {
+    // The leader records its time before any command.
+    match level.kv().update(WriteRequest::KeepAlive(Vec::new()), None).await {
+        Err(Error::Unsupported(_)) => return Ok(None),
+        recorded => recorded?,
+    };
+    let now = log_time(level).await?;
+    let log_start = async |endpoint: &String| {
+        client.check_reads(endpoint).await.map_err(drop)?;
+        client.inspect(endpoint).await.map_err(drop)?.log_start_ms.ok_or(())
+    };
+    let endpoints = client.endpoints();
+    let start = select_ok(endpoints.iter().map(|endpoint| Box::pin(log_start(endpoint)))).await.map(|(start, _)| start);
+    let millis = start.ok().and_then(|start| u64::try_from(now.as_millis()).ok()?.checked_add_signed(start));
+    Ok(millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis))))
+}
+
 /// Writes the state at a point in an archive to a temporary backup file. Returns `None` for any other source.
 fn save_replayed(archive: &str, point: &PointArgs) -> Outcome<Option<NamedTempFile>> {
     let Some(mut replayed) = point.replay_keys(archive)? else { return Ok(None) };
@@ -148,7 +173,7 @@ async fn store(level: &Level, mut batches: mpsc::Receiver<Vec<Record>>, overwrit
     while let Some(mut batch) = batches.recv().await {
         let offered = batch.len();
         let written = if overwrites { put_all(level, &batch).await } else { put_absent(level, &mut batch).await };
-        written.map_err(|failure| interrupted(failure, stored))?;
+        written.map_err(|error| rejected(error, &batch, stored))?;
         let keys = batch.iter().filter(|record| is_client_key(&record.key)).count();
         stored.keys += keys as u64;
         stored.internal += (batch.len() - keys) as u64;
@@ -157,7 +182,7 @@ async fn store(level: &Level, mut batches: mpsc::Receiver<Vec<Record>>, overwrit
     Ok(stored)
 }
 
-async fn put_all(level: &Level, batch: &[Record]) -> Outcome {
+async fn put_all(level: &Level, batch: &[Record]) -> Result<(), Error> {
     let mut writes = WriteBatch::default();
     for Record { key, value, ttl } in batch {
         match ttl {
@@ -171,7 +196,7 @@ async fn put_all(level: &Level, batch: &[Record]) -> Outcome {
 
 /// Stores the keys that do not exist, and removes the others from `batch`. Each retry has fewer keys, unless clients
 /// keep creating and deleting them.
-async fn put_absent(level: &Level, batch: &mut Vec<Record>) -> Outcome {
+async fn put_absent(level: &Level, batch: &mut Vec<Record>) -> Result<(), Error> {
     while !batch.is_empty() {
         let put = |Record { key, value, ttl }: &Record| Step::Put {
             key: key.clone(),
@@ -203,6 +228,20 @@ async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: Stored)
     Ok(stored)
 }
 
+/// Describes a batch's failure, and names the key if it is too long.
+fn rejected(error: Error, batch: &[Record], stored: Stored) -> Failure {
+    let too_long = match &error {
+        Error::LimitExceeded { limit, got, .. } if limit == "key_bytes_max" => {
+            batch.iter().find(|record| record.key.len() as u64 >= *got)
+        }
+        _ => None,
+    };
+    let Some(record) = too_long else { return interrupted(error.into(), stored) };
+    let stored = count(stored.keys, "key", "keys");
+    Failure::new(Code::Refused, format!("cannot store key \"{}\": {error}", text::line(&record.key)))
+        .hint(format!("{stored} stored so far. Use a shorter --prefix, or select other keys with --only."))
+}
+
 fn interrupted(failure: Failure, stored: Stored) -> Failure {
     let stored = count(stored.keys, "key", "keys");
     failure.hint(format!("{stored} stored so far. Run the command again to store the rest."))
@@ -222,17 +261,20 @@ struct Collections {
 /// Reads a backup's keys, and sends all except the Redis collections in batches.
 fn read_keys(
     open: impl Fn() -> Outcome<Source>,
+    wall_time: impl FnOnce() -> Outcome<Option<SystemTime>>,
     selection: &Selection,
     batches: mpsc::Sender<Vec<Record>>,
 ) -> Outcome<Collections> {
     // The first pass verifies the whole backup before anything is stored. It also finds the log time that the deadlines
     // are relative to, and the claims of renamed collections.
     let mut claims = HashSet::new();
+    let mut has_deadlines = false;
     let summary = open()?.read_keys(|key| {
+        has_deadlines |= matches!(key.expiry, BackupExpiry::At(_)) && selection.includes(&key.key);
         claims.extend(split_claim(&key.key).map(|_| [key.key.to_vec(), key.value.to_vec()]));
         Ok(())
     })?;
-    let send = |batch: Vec<Record>| -> Result<()> {
+    let send = |batch: Vec<Record>| -> Result<(), StorageError> {
         batches
             .blocking_send(batch)
             .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
@@ -243,7 +285,7 @@ fn read_keys(
     let mut failure = None;
     let mut skipped = 0;
     let mut expired = 0;
-    let now = summary.time_at(SystemTime::now());
+    let now = backup_time(&summary, wall_time()?, has_deadlines);
     let read = open()?.read_keys(|key| {
         let ttl = time_to_live(&key, &summary, now);
         let row = Row::of(&key.key, &key.value);
@@ -284,6 +326,16 @@ fn read_keys(
         let _ = send(batch);
     }
     Ok(Collections { spool, log_time: now.since(LogTime::ZERO), skipped, expired })
+}
+
+/// Returns the time that the backup's clock has reached at the cluster's `wall_time`.
+fn backup_time(summary: &BackupSummary, wall_time: Option<SystemTime>, has_deadlines: bool) -> LogTime {
+    if wall_time.is_none() && has_deadlines {
+        out::message(format_args!(
+            "warning: the cluster has no agreed wall clock, so keys get the TTLs that they had in the backup"
+        ));
+    }
+    wall_time.map_or(summary.time, |now| summary.time_at(now))
 }
 
 /// Returns a key's remaining TTL at `now`, or `None` if the key does not expire. Leases stand still in a backup.
