@@ -327,13 +327,15 @@ impl Inner {
     /// Returns the error for a call whose last attempt failed with `failure`. `timed_out` is set if only the deadline
     /// prevented another attempt.
     fn final_error(&self, endpoint: &Endpoint, failure: Failure, history: History, timed_out: bool) -> Error {
-        let History { may_have_taken_effect, no_space, .. } = history;
+        let History { may_have_taken_effect, no_space, unavailable, .. } = history;
         // If all disks are full, there is no leader, and the last failure may be a mere timeout. The earlier one
         // explains more.
         let no_space = no_space.filter(|_| timed_out && !matches!(failure, Failure::Error(Error::NoSpace(_))));
+        // A node that is down must not hide the reason that another one has given.
+        let unavailable = unavailable.filter(|_| !matches!(failure, Failure::Error(_)));
         let text = match &failure {
             _ if timed_out => {
-                let earlier = no_space.as_ref().map(|no_space| format!("; earlier error {no_space}"));
+                let earlier = no_space.as_ref().or(unavailable.as_ref()).map(|it| format!("; earlier error {it}"));
                 let waited = self.options.deadline.as_millis();
                 let address = &endpoint.address;
                 let reason = failure.reason();
@@ -374,6 +376,8 @@ struct History {
     was_refused: bool,
     /// The last out-of-space failure, with the node's address.
     no_space: Option<String>,
+    /// The last reason that a node has given for being unavailable, with its address.
+    unavailable: Option<String>,
 }
 
 impl History {
@@ -381,8 +385,11 @@ impl History {
         let is_read = matches!(kind, RequestKind::Read | RequestKind::SlowRead);
         self.may_have_taken_effect |= !is_read && failure.has_unknown_outcome();
         self.was_refused |= matches!(failure, Failure::Refused(_));
-        if let Failure::Error(Error::NoSpace(_)) = failure {
-            self.no_space = Some(format!("from {}: {}", endpoint.address, failure.reason()));
+        let described = || Some(format!("from {}: {}", endpoint.address, failure.reason()));
+        match failure {
+            Failure::Error(Error::NoSpace(_)) => self.no_space = described(),
+            Failure::Error(Error::Unavailable(_)) => self.unavailable = described(),
+            _ => {}
         }
     }
 }

@@ -30,8 +30,13 @@ use crate::common::{
 };
 
 /// The problems with which a leader completes no write.
-const LEADER_OUTAGES: [ProblemKind; 4] =
-    [ProblemKind::DiskFull, ProblemKind::StorageStalled, ProblemKind::CommitStalled, ProblemKind::ApplyStalled];
+const LEADER_OUTAGES: [ProblemKind; 5] = [
+    ProblemKind::DiskFull,
+    ProblemKind::StorageStalled,
+    ProblemKind::CommitStalled,
+    ProblemKind::ApplyStalled,
+    ProblemKind::PeersMissing,
+];
 
 pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let client = connect::client(cluster)?;

@@ -15,6 +15,7 @@ mod moving;
 mod open_files;
 mod partial_failures;
 mod partial_restore;
+mod peers_missing;
 mod privacy;
 mod replacing;
 mod scripts;
