@@ -72,7 +72,12 @@ impl Node {
         let free = disk.free_bytes >> 20;
         let reserve = mebibytes(disk.reserve_bytes);
         let cause = format!("low on disk space: {free} MiB free, with a reserve of {reserve} MiB");
-        let step = "Writes that add data are rejected unless a majority has room. Add disk space, or with `file:` storage, delete keys and run `coracle defrag`.";
+        let step = match self.typed_link() {
+            Some(_) => "Commands are rejected unless a majority has room. Add disk space if this lasts.",
+            None => {
+                "Writes that add data are rejected unless a majority has room. Add disk space, or with `file:` storage, delete keys and run `coracle defrag`."
+            }
+        };
         Some(Problem::warning(ProblemKind::DiskReserve, cause, step))
     }
 

@@ -21,9 +21,13 @@ use coracle_storage::{
     Store, files,
     internal::{DiskMeasurement, DiskPolicy, DiskRoom, DisposableState},
 };
+use coracle_typed::wire::Command;
 use parking_lot::Mutex;
 
-use crate::{Metric, Node, machine::Machine};
+use crate::{
+    Metric, Node,
+    machine::{Machine, MachineChanges},
+};
 
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
@@ -103,8 +107,8 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    /// Creates a `Space`, and adds the disk reserve to `start`. Only the key-value store has a reserve, because only
-    /// its commands can be classified.
+    /// Creates a `Space`, and adds the disk reserve to `start`. An untyped state machine has no reserve, because its
+    /// commands cannot be classified.
     pub(crate) fn new(
         store: &Arc<dyn Store>,
         volume: Arc<Volume>,
@@ -127,14 +131,18 @@ impl Space {
             latest: Mutex::default(),
             defragmenting: Arc::default(),
         });
-        if space.size.is_some() && space.directory.is_some() {
+        let is_typed = matches!(machine.changes, MachineChanges::Typed(_));
+        if (space.size.is_some() || is_typed) && space.directory.is_some() {
             // A store derives the default itself, because it follows the volume's size.
             if let Some(bytes) = reserve_bytes {
                 store.set_reserve(bytes);
             }
             let space = space.clone();
-            let measure = move |round| space.measure(round);
-            start.disk_reserve = Some(DiskReserve::with_margin(measure, may_grow, uses_margin));
+            let measure = move |round, snapshot_estimate| space.measure(round, snapshot_estimate);
+            start.disk_reserve = Some(match is_typed {
+                true => DiskReserve::with_margin(measure, is_typed_command, is_session_command),
+                false => DiskReserve::with_margin(measure, may_grow, uses_margin),
+            });
         }
         space
     }
@@ -148,10 +156,10 @@ impl Space {
     }
 
     /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
-    fn measure(&self, round: u64) -> Option<DiskRoom> {
+    fn measure(&self, round: u64, snapshot_estimate: u64) -> Option<DiskRoom> {
         let store = self.store.upgrade()?;
         let Reading { unflushed, reusable, state: state_bytes, disk } = self.volume.read(round, &*store)?;
-        let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
+        let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(snapshot_estimate, |size| size.bytes);
         let free_bytes = disk.free_bytes;
         let reserve_bytes = self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes));
         let measured = DiskMeasurement { free: free_bytes, unflushed, snapshot, reusable };
@@ -186,6 +194,15 @@ impl Space {
     }
 }
 
+/// Returns whether an entry calls the application. Nothing tells which of its commands would shrink the state.
+fn is_typed_command(entry: &[u8]) -> bool {
+    matches!(Command::decode(entry), Some(Command::Apply { .. }))
+}
+
+fn is_session_command(entry: &[u8]) -> bool {
+    matches!(Command::decode(entry), Some(Command::Open(_) | Command::Touch(_)))
+}
+
 impl DiskUsage {
     /// Returns whether the node is down to its reserve.
     pub fn is_low(&self) -> bool {
@@ -206,16 +223,18 @@ impl Node {
     }
 
     /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value
-    /// store in a directory.
+    /// store or a typed state machine's log in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
-        self.key_value_node().parts.space.usage()
+        let groups = [self, self.key_value_node()];
+        groups.into_iter().filter_map(|group| group.parts.space.usage()).min_by_key(|usage| usage.room_bytes)
     }
 
     /// Estimates the space that would be left after this node had replaced damaged data with a peer's snapshot. The
     /// result is negative if the snapshot would not fit. Returns `None` without data on disk, or without another voter.
     pub fn repair_room(&self) -> Option<i64> {
+        let space = &self.key_value_node().parts.space;
         let DiskUsage { free_bytes, reserve_bytes, state_bytes, .. } =
-            self.disk_usage().filter(|it| it.state_bytes > 0)?;
+            space.usage().filter(|it| space.size.is_some() && it.state_bytes > 0)?;
         let status = self.raft_status();
         let others = status.membership.voters().filter(|id| *id != status.id).count();
         let may_give_up =

@@ -65,6 +65,7 @@ mod sync_faults;
 mod syncs;
 mod tls;
 mod two_transports;
+mod typed_space;
 mod unreadable;
 mod updates;
 mod verify;

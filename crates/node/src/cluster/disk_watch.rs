@@ -1,6 +1,10 @@
 //! Measures free disk space for every group's disk reserve (C30).
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -92,7 +96,8 @@ async fn measure(groups: Vec<Arc<Watched>>, count: &mut u64) -> Option<bool> {
         let applied: Vec<_> =
             groups.iter().filter_map(|group| Some((group, group.state.status()?.applied_index))).collect();
         let rooms = applied.into_iter().filter_map(|(group, applied)| {
-            let room = group.span.in_scope(|| (group.reserve.measure)(round))?;
+            let snapshot_estimate = group.state.meter.snapshot_estimate.load(Ordering::Relaxed);
+            let room = group.span.in_scope(|| (group.reserve.measure)(round, snapshot_estimate))?;
             group.inbox.push([Item::DiskRoom { room, applied }]);
             Some(room.bytes)
         });

@@ -1,5 +1,7 @@
 //! The event loop's part in the disk reserve (C30).
 
+use std::sync::atomic::Ordering;
+
 use coracle_core::{Body, Index, Message, Persist, Time};
 use coracle_replica::{Completion, NoSpace};
 
@@ -16,6 +18,10 @@ impl EventLoop {
         if let Some(completion) = self.held_write.take().and_then(|write| self.write_log(write)) {
             self.complete(now, completion);
         }
+    }
+
+    pub(super) fn publish_snapshot_estimate(&self) {
+        self.state.meter.snapshot_estimate.store(self.replica.snapshot_estimate(), Ordering::Relaxed);
     }
 
     /// Returns whether a message's entries would only queue up behind a held write. The leader would then believe that

@@ -8,7 +8,7 @@ use coracle_storage::internal::DiskRoom;
 /// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
 pub struct DiskReserve {
-    pub(crate) measure: Arc<dyn Fn(u64) -> Option<DiskRoom> + Send + Sync>,
+    pub(crate) measure: Arc<dyn Fn(u64, u64) -> Option<DiskRoom> + Send + Sync>,
     pub(crate) may_grow: fn(&[u8]) -> bool,
     pub(crate) uses_margin: fn(&[u8]) -> bool,
 }
@@ -28,14 +28,15 @@ impl DiskReserve {
         room: impl Fn(u64) -> Option<u64> + Send + Sync + 'static,
         may_grow: fn(&[u8]) -> bool,
     ) -> DiskReserve {
-        let measure = move |round| Some(DiskRoom { bytes: room(round)?, margin: None, above_floor: None });
+        let measure = move |round, _| Some(DiskRoom { bytes: room(round)?, margin: None, above_floor: None });
         DiskReserve::with_margin(measure, may_grow, |_| false)
     }
 
     /// Like [`DiskReserve::in_rounds`], but also limits the commands that may add a little at the reserve.
+    /// `measure` also receives the estimated size of the next snapshot, if the state machine cannot tell it.
     #[doc(hidden)]
     pub fn with_margin(
-        measure: impl Fn(u64) -> Option<DiskRoom> + Send + Sync + 'static,
+        measure: impl Fn(u64, u64) -> Option<DiskRoom> + Send + Sync + 'static,
         may_grow: fn(&[u8]) -> bool,
         uses_margin: fn(&[u8]) -> bool,
     ) -> DiskReserve {

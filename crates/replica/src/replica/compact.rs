@@ -173,7 +173,7 @@ impl Replica {
             return self.follow_policy();
         }
         let is_short = self.is_short_of_space();
-        if !self.is_over_limits() || !(self.has_grown() || is_short) {
+        if !self.is_over_limits() || !(self.has_grown() || is_short || self.is_log_in_the_way()) {
             return;
         }
         self.compaction.last_attempt = (self.applying.applied.applied, self.compaction.log.appended());
@@ -283,7 +283,15 @@ impl Replica {
     /// Taking it deletes the older one of two snapshots, and then the log that it covers.
     fn is_short_of_space(&self) -> bool {
         let is_newer = self.compaction.snapshotted_index() < self.applying.applied.applied;
-        self.raft.is_full() && !self.compaction.is_durable && is_newer
+        let appended = || self.compaction.log.bytes_after(self.compaction.snapshotted_index());
+        let is_tight = || self.is_log_in_the_way() && appended() > self.options.log_bytes_max / 2;
+        !self.compaction.is_durable && is_newer && (self.raft.is_full() || is_tight())
+    }
+
+    /// Returns whether the log is about to make the leader refuse commands (C30). It then stops growing, so compaction
+    /// must not wait for that. A durable state that knows its size frees its log by shrinking instead.
+    fn is_log_in_the_way(&self) -> bool {
+        self.is_log_near_reserve() && (!self.compaction.is_durable || self.state_size().is_none())
     }
 
     fn has_grown(&self) -> bool {

@@ -13,4 +13,16 @@ impl Replica {
         self.reserve.above_floor = room.above_floor.map(|bytes| self.allowance(bytes, applied));
         self.set_disk_room(now, room.bytes, applied);
     }
+
+    /// Estimates the size of the next snapshot of a state in memory that has no size hint, and returns 0 for any other
+    /// state. It assumes that every command since the last snapshot has added its own size.
+    #[doc(hidden)]
+    pub fn snapshot_estimate(&self) -> u64 {
+        let compaction = &self.compaction;
+        if compaction.is_durable || self.state_size().is_some() {
+            return 0;
+        }
+        let stored = compaction.newest.as_ref().map_or(0, |meta| meta.size);
+        stored.saturating_add(compaction.log.bytes_after(compaction.snapshotted_index()))
+    }
 }

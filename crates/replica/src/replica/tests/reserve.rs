@@ -113,6 +113,20 @@ fn c30_tight_disk_compacts_the_log_early() {
 }
 
 #[test]
+fn c30_tight_disk_takes_a_snapshot_that_is_larger_than_the_log() {
+    let mut cluster = Cluster::new(1, false, 1, defaults);
+    let id = cluster.elect();
+    for mebibytes in [14, 10] {
+        cluster.set_rooms(&[(id, AMPLE)]);
+        (0..mebibytes).for_each(|_| drop(cluster.write(id, 1 << 20).unwrap()));
+        assert!(cluster.replica(id).snapshot_estimate() >= 14 << 20);
+        cluster.set_rooms(&[(id, 0)]);
+        cluster.run_for(SECOND);
+        assert!(cluster.replica(id).compaction.log.bytes() <= 4 << 20, "{mebibytes}");
+    }
+}
+
+#[test]
 fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
     let (mut cluster, nodes @ [leader, a, _]) = cluster(3);
     cluster.delivered.clear();
