@@ -108,8 +108,8 @@ impl Builder {
     /// node.
     ///
     /// # Errors
-    /// Fails if an option is invalid, the store cannot be opened, or it holds an [incomplete
-    /// restore](crate::incomplete_restore()).
+    /// Fails if an option is invalid, the store cannot be opened, has lost acknowledged writes, or holds an
+    /// [incomplete restore](crate::incomplete_restore()).
     pub async fn prepare(self) -> Result<PreparedNode, BuildError> {
         self.open_boxed().await
     }

@@ -174,7 +174,7 @@ pub mod internal {
 
     pub use coracle_node::{
         Node as GroupNode,
-        internal::{OtherGroups, read_entries},
+        internal::{OtherGroups, lost_writes, read_entries},
     };
 
     pub use crate::{

@@ -13,7 +13,12 @@ use coracle_transport::{Address, Network, Transport, network};
 
 #[cfg(feature = "file-redb")]
 use crate::state::DirectoryState;
-use crate::{BuildError, StorageUrl, multi_transport::MultiTransport, storage_url::StateEngine};
+use crate::{
+    BuildError, StorageUrl,
+    incomplete_restore::{check_for_start, check_not_recovering},
+    multi_transport::MultiTransport,
+    storage_url::StateEngine,
+};
 
 /// Storage options that are not part of the URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -50,7 +55,8 @@ impl StoreOptions {
 /// Opens the store at `url`. This may block on disk or network I/O.
 ///
 /// # Errors
-/// Fails if the storage adapter is not compiled in, or if the store cannot be opened.
+/// Fails if the storage adapter is not compiled in, if the store cannot be opened, or if `coracle recover` was
+/// interrupted there.
 pub fn open_store(url: &StorageUrl) -> Result<Arc<dyn Store>, BuildError> {
     open_store_with(url, &StoreOptions::default())
 }
@@ -60,6 +66,7 @@ pub fn open_store(url: &StorageUrl) -> Result<Arc<dyn Store>, BuildError> {
 /// # Errors
 /// See [`open_store`].
 pub fn open_store_with(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
+    check_not_recovering(url)?;
     match url {
         StorageUrl::Memory => memory_store(),
         StorageUrl::Sled { path } => sled_store(path),
@@ -100,6 +107,7 @@ pub(crate) fn open_to_recover(url: &StorageUrl, options: &StoreOptions) -> Resul
 /// Opens a stopped node's store, or returns `None` if the directory has none. Does not migrate data from an older
 /// version.
 pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<Option<Arc<dyn Store>>, BuildError> {
+    check_not_recovering(url)?;
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
         && identity::read(path)?.is_none()
     {
@@ -132,12 +140,12 @@ pub(crate) enum GivenStore {
 }
 
 impl GivenStore {
-    /// Opens the store unless it is already open. May block on a server.
+    /// Opens the store for a node, unless it is already open. May block on a server.
     pub(crate) fn open(self, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
         #[cfg(not(feature = "redis"))]
         let StoreOptions { .. } = options;
         match self {
-            GivenStore::Open(store) => Ok(store),
+            GivenStore::Open(store) => check_for_start(&*store).map(|()| store),
             #[cfg(feature = "redis")]
             GivenStore::Redis(client, namespace) => {
                 Ok(Arc::new(RedisStore::open_with_client(&client, &namespace, redis_options(options))?))

@@ -356,11 +356,11 @@ macro_rules! group_setters {
             self
         }
 
-        /// Sets how much disk space an on-disk key-value store keeps free for elections, deletes and compaction. 0
+        /// Sets how much disk space a key-value or typed node keeps free for elections, deletes and compaction. 0
         /// disables the reserve. Default: 5% of the volume, between 32 MiB and 1 GiB.
         ///
         /// Unless a majority of the voters has space beyond the reserve, writes that add data fail with
-        /// [`Error::LowSpace`](coracle_level::Error::LowSpace).
+        /// [`Error::LowSpace`](coracle_level::Error::LowSpace), and all typed commands fail as unavailable.
         pub fn disk_reserve(mut self, bytes: u64) -> Self {
             self.group.kv.disk_reserve = Some(bytes);
             self

@@ -1,6 +1,6 @@
 //! Startup errors and stop reasons.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use coracle_core::{ConfigError, GroupId};
 use coracle_replica::{FoundingRefusal, JoinRefusal};
@@ -50,6 +50,16 @@ pub enum StartError {
     /// The node stopped while it was replacing a wiped member.
     #[error("the node stopped before it had replaced the member at its address: {0}")]
     Stopped(StopReason),
+    /// The node has stopped earlier because its store had lost acknowledged writes, so it must not vote again.
+    #[error(
+        "this node has lost writes that it acknowledged, as recorded in {place}; replace it with a node on empty storage, or recover the cluster if the other members have no quorum"
+    )]
+    LostWrites {
+        /// The record's location.
+        place: String,
+        /// The recorded description, which may be empty.
+        note: String,
+    },
 }
 
 /// A problem with a node's configuration.
@@ -90,9 +100,15 @@ pub enum Configuration {
     /// The store has a log but no identity.
     #[error("the store has a log but no identity: it is corrupt or was copied incompletely")]
     IdentityMissing,
-    /// The store has no identity, and it or the adjacent `NAME.part` directory holds a partly restored backup.
-    #[error("incomplete restore: restoring a backup into this store failed or was interrupted")]
+    /// The store or the adjacent `NAME.part` directory holds a partly restored backup.
+    #[error("incomplete restore: restoring a backup into this store failed or was interrupted; run the restore again")]
     RestoreIncomplete,
+    /// `coracle recover` was interrupted while it was replacing the store's directory.
+    #[error("incomplete recovery: `coracle recover` was interrupted in {}; run it again", directory.display())]
+    RecoveryIncomplete {
+        /// The store's directory.
+        directory: PathBuf,
+    },
     /// The store's identity and its log belong to different clusters.
     #[error(
         "cluster ID mismatch: the store's identity has {identity}, but its log has {log}; if a recovery was interrupted, run it again"

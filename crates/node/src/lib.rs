@@ -119,7 +119,10 @@ pub mod internal {
     pub mod probes;
 
     pub use crate::{
-        bootstrap::{FirstEntry, side_log::contradicted_by},
+        bootstrap::{
+            FirstEntry, lost_writes,
+            side_log::{contradicted_by, is_restoring, set_restoring},
+        },
         companion::start_companion,
         handle::{other_groups::OtherGroups, subscription::read_entries},
     };

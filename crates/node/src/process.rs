@@ -1,6 +1,9 @@
 //! The resources that all groups in a process share: the store with its identity, the transport, and the threads.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use coracle_core::{GroupId, NodeId};
 use coracle_storage::{Identity, Store, internal::RequiredFiles};
@@ -10,10 +13,14 @@ use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    bootstrap::tombstone,
+    bootstrap::{
+        lost_writes::{self, Mark},
+        tombstone,
+    },
     clock::{Clock, PausedClock},
     cluster::{disk_watch::DiskWatch, file_watch, neighbors::Neighbors, store_watch},
-    error::{Configuration, StartError},
+    companion,
+    error::{Configuration, StartError, StopReason},
     host::GroupHost,
     io::{
         identity::{self, IdGenerator, SharedIdentity},
@@ -42,6 +49,8 @@ pub(crate) struct Process {
     pub(crate) identity: Identity,
     pub(crate) store: Arc<StoreInfo>,
     pub(crate) is_balancing: watch::Sender<bool>,
+    /// Set once a group has found that the store has lost acknowledged writes.
+    pub(crate) lost_writes: OnceLock<Mark>,
     /// `None` after the process has closed.
     open: Mutex<Option<Open>>,
     closing: watch::Sender<bool>,
@@ -109,6 +118,7 @@ impl Process {
             identity,
             store: store_info,
             is_balancing: watch::Sender::new(false),
+            lost_writes: OnceLock::new(),
             open: Mutex::new(Some(Open { resources, tracker, runtime })),
             closing: watch::channel(false).0,
         });
@@ -161,6 +171,23 @@ impl Process {
     /// Returns the groups' runtime, unless it is the caller's runtime or the process has closed.
     pub(crate) fn runtime(&self) -> Option<NodeRuntime> {
         self.open.lock().as_ref().and_then(|open| open.runtime.clone())
+    }
+
+    /// Stops all groups after one has lost acknowledged writes, and keeps them from ever starting again (C36).
+    pub(crate) async fn report_lost_writes(&self, reason: &StopReason) {
+        let Some(store) = self.store.store() else { return };
+        let note = reason.to_string();
+        self.lost_writes.get_or_init(|| Mark { place: lost_writes::place_of(&*store), note: note.clone() });
+        for group in self.host.groups() {
+            companion::stop_main_group(self, group, reason.clone());
+        }
+        let recording = blocking(move || Ok(lost_writes::record(&*store, &note)?));
+        let error = match timeout(CLOSE_DEADLINE, recording).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        tracing::error!(error, "failed to record the lost writes; do not restart this node with its data");
     }
 
     /// Prevents further groups from starting, and aborts the starts in progress.

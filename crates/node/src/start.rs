@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use coracle_core::{ClusterFormat, ConfigError, GroupId, Index};
+use coracle_core::{ClusterFormat, ConfigError, Fatal, GroupId, Index};
 use coracle_replica::{Founder, FoundingRefusal, Replica, Start, recover_node};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
@@ -165,6 +165,9 @@ pub(crate) async fn start_group(
     let inbox = Arc::new(Inbox::new(limits(&options)));
     // Dropped on failure, which unregisters the group.
     let registration = process.host.clone().register(state.clone(), inbox.clone())?;
+    if let Some(mark) = process.lost_writes.get() {
+        return Err(mark.clone().into());
+    }
     let limit = start.bootstrap_limit();
     let prepared = async {
         let kind = match deletion {
@@ -379,6 +382,9 @@ async fn supervise(running: JoinHandle<Finished>, end: End) {
     }
     // A loop that has panicked leaves its requests in the inbox.
     inbox.close();
+    if matches!(state.fatal.get(), Some(Fatal::LostLog { .. })) {
+        Box::pin(process.report_lost_writes(&reason)).await;
+    }
     state.activity.send_replace(Activity::Ended);
     registration.is_unfinished = !is_clean;
     match owner {

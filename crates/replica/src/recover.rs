@@ -2,7 +2,7 @@
 
 use coracle_core::{Base, GroupId, HardState, Index, Membership, NodeId, Recovered, SnapshotMeta, Term};
 use coracle_storage::{
-    Applied, LogBatch, LogStore, RecoveredLog, SnapshotStore, StateMachine, StatePosition, StorageError,
+    Applied, LogBatch, LogStore, MachineKind, RecoveredLog, SnapshotStore, StateMachine, StatePosition, StorageError,
 };
 
 use crate::{
@@ -75,6 +75,7 @@ fn recover_stores(
     {
         found = continue_log(log, group, found, meta, tail_bytes_max)?;
         VerifyingReader::install(snapshots, meta, machine)?;
+        check_installed(machine, meta.last_included_index)?;
     }
     let applied = flushed(machine)?;
     if let Some(meta) = received.iter().chain(&snapshot).find(|meta| can_replace_damage(meta, &found, applied.applied))
@@ -100,6 +101,17 @@ fn recover_stores(
     let damaged_snapshots = damaged.iter().map(StorageError::to_string).collect();
     let recovered = recovered(found, applied.applied);
     Ok(Some(Start { recovered, applied, snapshot, is_durable, damaged_snapshots }))
+}
+
+/// Checks that an application's state machine has adopted the snapshot's index, which a restore raises (C23).
+fn check_installed(machine: &dyn StateMachine, index: Index) -> Result<(), StorageError> {
+    let applied = machine.applied().applied;
+    if applied == index || machine.kind() != MachineKind::Custom {
+        return Ok(());
+    }
+    Err(StorageError::Application(format!(
+        "the state machine reports index {applied} after installing the snapshot at index {index}; nothing is lost: StateMachine::install must adopt the index that it is given, because a restore or a recovery skips indexes"
+    )))
 }
 
 /// Returns a log that continues the snapshot.

@@ -96,6 +96,8 @@ pub trait StateMachine: Send {
     /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state
     /// is durable when this method returns.
     ///
+    /// Adopt `index` as the applied index. After a restore or a recovery, it is far above the snapshot's original one.
+    ///
     /// # Errors
     /// Fails if the snapshot is invalid or the state cannot be written. The replica then stops.
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()>;

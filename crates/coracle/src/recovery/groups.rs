@@ -8,11 +8,12 @@ use coracle_storage::{MachineId, StateMachine, Store};
 use super::{
     RecoveryError, check_format,
     new_cluster::{Target, group_id, reserve},
-    quorum_loss::{load_survivor, recover_group, recover_store},
+    quorum_loss::{clear_lost_writes, load_survivor, recover_group, recover_store},
     restore::{Accepted, new_target, restore_group, with_new_store},
 };
 use crate::{
     BuildError, Groups, StorageUrl, StoreOptions,
+    incomplete_restore::check_for_recovery,
     open::{LostWrites, open_to_recover},
     stored_machine,
 };
@@ -22,6 +23,9 @@ use crate::{
 /// Both operations create a single-node cluster with a new cluster ID, which rejects the old cluster's nodes. Start the
 /// group as usual afterwards, and let other nodes join it. Other groups in the store are not affected, and an
 /// interrupted operation can be run again.
+///
+/// The new cluster's indexes and terms start far above the old one's, by the rule that [`restore`](crate::restore)
+/// describes for revisions.
 ///
 /// A node from [`Node::builder`](crate::Node::builder) is group 1. All methods block.
 ///
@@ -73,8 +77,7 @@ pub struct RestoredGroup {
     pub machine: MachineId,
     /// The index of the old cluster's last entry that the state includes.
     pub data_index: Index,
-    /// The index at which the new cluster starts. For the key-value store, this is far above `data_index`, so that
-    /// revisions are not reused.
+    /// The index at which the new cluster starts. It is far above `data_index`, so that no index is reused.
     pub index: Index,
     /// The number of unapplied entries that a recovery had to discard because the first of them was corrupt.
     /// Always 0 without [`Recovery::accept_data_loss`].
@@ -115,6 +118,7 @@ impl Recovery {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn from_store(store: Arc<dyn Store>) -> Result<Recovery, RecoveryError> {
+        check_for_recovery(&*store)?;
         let place = format!("the {} store", store.engine());
         let target = Some(target(store, place)?);
         Ok(Recovery { target, url: None, cluster_name: "coracle".to_owned(), accepts_data_loss: false, lost: None })
@@ -134,8 +138,8 @@ impl Recovery {
     /// It also lets [`Recovery::recover_with`] replace a [missing key-value store](RecoveryError::StoreMissing) with an
     /// empty one, which has no users.
     ///
-    /// A Redis namespace that has lost acknowledged writes needs it too. A node can start there again once one
-    /// `Recovery` has recovered all its groups.
+    /// A node that has [lost writes](RecoveryError::LostWrites) needs this too. It starts again once all the groups that
+    /// it shares with other nodes are recovered. If a Redis server has lost them, one `Recovery` must recover all groups.
     #[must_use]
     pub fn accept_data_loss(mut self) -> Recovery {
         self.accepts_data_loss = true;
@@ -257,7 +261,8 @@ impl Recovery {
             if includes_store {
                 recover_store(target, &survivor, accepts_data_loss)?;
             }
-            recover_group(target, survivor)
+            let recovered = recover_group(target, survivor)?;
+            clear_lost_writes(target).map(|()| recovered)
         };
         // An external state blocks on its futures, which would panic on a thread that runs async code.
         let recovered = thread::scope(|scope| scope.spawn(recover).join());

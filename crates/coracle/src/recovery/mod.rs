@@ -42,7 +42,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use coracle_core::{ClusterFormat, ConfigError, FORMAT_MAX, GroupId, Index};
+use coracle_core::{ClusterFormat, ConfigError, FORMAT_MAX, GroupId, Index, Term};
 use coracle_level::Revision;
 use coracle_storage::StorageError;
 
@@ -64,6 +64,11 @@ const REVISION_GAP: u64 = 1_000_000_000;
 /// Highest revision at which a restored cluster may start. JavaScript and Lua represent integers exactly only below
 /// 2^53, and this leaves 10^15 revisions until then. Unix time in microseconds reaches it in the year 2223.
 const START_REVISION_MAX: u64 = 8_000_000_000_000_000;
+/// A restored cluster's term follows its first index, counted in steps of 50 ms since 2026. The index itself would not
+/// do: a node before version 0.2.0 cannot join a cluster whose term is above 2^32, which these steps reach in 2032.
+const REVISIONS_PER_TERM: u64 = 50_000;
+/// The start of 2026, as Unix time in microseconds.
+const TERM_EPOCH: u64 = 1_767_225_600_000_000;
 
 /// Error from reading a stopped node's data, restoring a backup or recovering a group.
 #[derive(Debug, thiserror::Error)]
@@ -169,6 +174,13 @@ pub enum RecoveryError {
         /// The last entry in the log.
         last: Index,
     },
+    /// The node has stopped because acknowledged writes were missing from its data. See
+    /// [`StoppedNode::accept_data_loss`] and [`Recovery::accept_data_loss`].
+    #[error("this node has lost writes that it acknowledged, as recorded in {place}")]
+    LostWrites {
+        /// Location of the record.
+        place: String,
+    },
     /// A recovery created the new cluster's data, but could not move it into the node's directory.
     #[error("could not replace {place}: {source}")]
     NotReplaced {
@@ -193,6 +205,24 @@ impl From<StorageError> for RecoveryError {
     fn from(error: StorageError) -> RecoveryError {
         RecoveryError::Store(error.into())
     }
+}
+
+/// A position in a group's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Position {
+    index: Index,
+    term: Term,
+}
+
+/// Returns where the log of a new cluster starts, given the end of the data that survives. It skips the indexes and
+/// terms that the old cluster may have issued later (C23). A key-value backup records no term, and passes 0.
+fn start_position(last: Position, requested: Option<Revision>, now: SystemTime) -> Result<Position, RecoveryError> {
+    let Revision(index) = start_revision(Revision(last.index.0), requested, now)?;
+    // A requested revision need not leave room for elections.
+    let by_default = start_revision(Revision(last.index.0), None, now).map_or(0, |revision| revision.0);
+    let by_index = index.max(by_default).saturating_sub(TERM_EPOCH) / REVISIONS_PER_TERM;
+    let term = by_index.max(last.term.0.saturating_add(REVISION_GAP / REVISIONS_PER_TERM));
+    Ok(Position { index: Index(index), term: Term(term) })
 }
 
 /// Returns the revision at which a cluster restored from a backup at revision `backup` starts.
@@ -269,6 +299,23 @@ mod tests {
             }
             backup = start(backup, None, now).unwrap();
         }
+    }
+
+    #[test]
+    fn c23_term_rises_with_the_clock_and_with_each_restore_but_lets_older_versions_join() {
+        let now = 1_800_000_000_000_000;
+        let start = |index, term, requested: Option<u64>, micros| {
+            let last = Position { index: Index(index), term: Term(term) };
+            start_position(last, requested.map(Revision), UNIX_EPOCH + Duration::from_micros(micros)).unwrap()
+        };
+        let first = start(122, 7, None, now);
+        assert!(first.term.0 > 1 << 29 && start(122, 7, None, now + 5 * 365 * 86_400_000_000).term.0 < 1 << 32);
+        assert_eq!(start(122, 0, None, now + 1_000_000).term.0, first.term.0 + 20);
+        assert_eq!(start(122, 0, Some(122), now).term, first.term);
+        for (term, requested, micros) in [(0, None, now), (0, None, 0), (0, Some(now), 0), (first.term.0, None, 0)] {
+            assert!(start(first.index.0, term, requested, micros).term.0 >= first.term.0 + 20_000);
+        }
+        assert_eq!(start(122, 1 << 40, None, now).term.0, (1 << 40) + 20_000);
     }
 
     #[test]

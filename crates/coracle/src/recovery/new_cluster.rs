@@ -16,8 +16,12 @@ use coracle_storage::{
     Identity, IncomingData, KvStore, LogBatch, SnapshotStore, SnapshotWriter, StateMachine, StorageError, Store,
 };
 
-use super::{PIECE_BYTES, RecoveryError, format::snapshot_error, new_id, start_revision};
+use super::{PIECE_BYTES, Position, RecoveryError, format::snapshot_error, new_id, start_position};
 use crate::BuildError;
+
+/// First bytes of an external state's snapshot. The cluster ID and the term follow, as little-endian `u64`s.
+const EXTERNAL_MARK: &[u8] = b"external";
+const EXTERNAL_HEAD_BYTES: usize = EXTERNAL_MARK.len() + 16;
 
 /// A store in which groups are restored or recovered.
 pub(super) struct Target {
@@ -102,25 +106,54 @@ impl FirstSnapshot {
         Ok(FirstSnapshot { writer: snapshots.begin()?, snapshots, checksum: crc32fast::Hasher::new(), receiving: None })
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.checksum.update(bytes);
         bytes.chunks(PIECE_BYTES).try_for_each(|piece| self.writer.write(piece))
     }
 
     /// Copies a key-value snapshot, and moves it past the revisions that the old cluster may have issued. Returns the
-    /// original's summary and the new index. With `state`, the rows go straight there, which halves the disk space.
+    /// original's summary and the new position. With `state`, the rows go straight there, which halves the disk space.
     pub(super) fn copy_key_values(
         &mut self,
         from: &mut dyn Read,
         requested: Option<Revision>,
         state: Option<Arc<dyn KvStore>>,
-    ) -> Result<(BackupSummary, Index), RecoveryError> {
+    ) -> Result<(BackupSummary, Position), RecoveryError> {
         let copy = BackupCopy::open(from).map_err(snapshot_error)?;
-        let revision = start_revision(copy.revision(), requested, SystemTime::now())?;
+        let last = Position { index: Index(copy.revision().0), term: Term(0) };
+        let start = start_position(last, requested, SystemTime::now())?;
         if let Some(kv) = state {
-            self.redirect(kv, Index(revision.0))?;
+            self.redirect(kv, start.index)?;
         }
-        Ok((copy.write(revision, |bytes| self.write(bytes)).map_err(snapshot_error)?, Index(revision.0)))
+        Ok((self.write_key_values(copy, start)?, start))
+    }
+
+    fn write_key_values(&mut self, copy: BackupCopy<'_, '_>, start: Position) -> Result<BackupSummary, RecoveryError> {
+        copy.write(Revision(start.index.0), |bytes| self.write(bytes)).map_err(snapshot_error)
+    }
+
+    /// Copies any state machine's snapshot from the cluster `old` to the cluster `new`, which begins at `start`.
+    /// Key-value data and an external state's head record their position, which must follow.
+    pub(super) fn copy_state(
+        &mut self,
+        from: &mut dyn Read,
+        [old, new]: [ClusterId; 2],
+        start: Position,
+    ) -> Result<(), RecoveryError> {
+        let mut piece = read_piece(from)?;
+        if LevelMachine::is_snapshot(&piece) {
+            let mut whole = Read::chain(&piece[..], from);
+            return self.write_key_values(BackupCopy::open(&mut whole).map_err(snapshot_error)?, start).map(drop);
+        }
+        if piece.len() >= EXTERNAL_HEAD_BYTES && piece.starts_with(&[EXTERNAL_MARK, &old.0.to_le_bytes()].concat()) {
+            let fields = [new.0, start.term.0].map(u64::to_le_bytes).concat();
+            piece[EXTERNAL_MARK.len()..EXTERNAL_HEAD_BYTES].copy_from_slice(&fields);
+        }
+        while !piece.is_empty() {
+            self.write(&piece)?;
+            piece = read_piece(from)?;
+        }
+        Ok(())
     }
 
     /// Sends the data to the state machine, before any has been written.
@@ -137,8 +170,7 @@ impl FirstSnapshot {
     pub(super) fn commit(
         self,
         group: GroupId,
-        index: Index,
-        term: Term,
+        Position { index, term }: Position,
         membership: Membership,
     ) -> Result<LogBatch, StorageError> {
         let meta = meta(index, term, membership, (self.writer.offset(), self.checksum.finalize()))?;
@@ -151,6 +183,12 @@ impl FirstSnapshot {
         let hard_state = HardState { term, commit_index: index, ..HardState::default() };
         Ok(LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) })
     }
+}
+
+fn read_piece(from: &mut dyn Read) -> Result<Vec<u8>, StorageError> {
+    let mut piece = Vec::new();
+    let read = from.take(PIECE_BYTES as u64).read_to_end(&mut piece);
+    read.map(|_| piece).map_err(|error| StorageError::io("read the snapshot", error))
 }
 
 fn meta(

@@ -2,13 +2,15 @@
 //!
 //! 1. The identity gets the new cluster ID, which keeps the group from starting.
 //! 2. A membership entry for the new cluster is appended, and the state machine applies the whole log.
-//! 3. A snapshot of the result replaces the older snapshots.
-//! 4. The log restarts after the snapshot, with no trace of the old cluster.
+//! 3. A snapshot of the result replaces the older snapshots, at an index and term that the old cluster never reached.
+//! 4. The log restarts after the snapshot, with no trace of the old cluster. The next start installs that snapshot.
 //!
 //! The log keeps all its entries until the last step, so an interrupted recovery can simply run again.
 
-use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
-use coracle_node::{Configuration, machine_record, record_recovery};
+use std::time::SystemTime;
+
+use coracle_core::{ClusterId, Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
+use coracle_node::{Configuration, internal::lost_writes, machine_record, record_recovery};
 use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
 use coracle_typed::{
     internal::{CHECKED_FORMAT, Link},
@@ -16,10 +18,11 @@ use coracle_typed::{
 };
 
 use super::{
-    PIECE_BYTES, RecoveryError, RestoredGroup,
+    Position, RecoveryError, RestoredGroup,
     new_cluster::{FirstSnapshot, Target, group_id, membership_entry, reserve},
     replay::{self, apply_log, has_command, open_key_values, readable_end},
     restore::create_empty_store,
+    start_position,
     stopped_node::BackupReader,
 };
 use crate::{
@@ -33,7 +36,8 @@ pub(super) struct Survivor {
     group: GroupId,
     owner: MachineId,
     machine: Box<dyn StateMachine>,
-    is_built_in: bool,
+    /// The cluster that has lost its quorum.
+    former: Option<ClusterId>,
     found: RecoveredLog,
     /// The last entry to keep.
     end: Index,
@@ -48,11 +52,16 @@ pub(super) fn load_survivor(
 ) -> Result<Survivor, RecoveryError> {
     let store = target.store.clone();
     let log = target.store.log();
-    if log.recover(group, 0)?.last_index == Index::ZERO {
+    // Loading the state completes an interrupted recovery, whose log then no longer names the former cluster.
+    let before = log.recover(group, 0)?;
+    if before.last_index == Index::ZERO {
         return Err(RecoveryError::NoCluster { place: target.place_of(group) });
     }
+    if let Some(mark) = lost_writes::find(&*store)?.filter(|_| !accepts_data_loss) {
+        return Err(RecoveryError::LostWrites { place: mark.place });
+    }
+    let former = memberships(&before).next().map(|membership| membership.cluster);
     let owner = check_owner(target, group, custom.as_deref_mut())?;
-    let is_built_in = custom.is_none();
     let mut machine = match custom {
         Some(custom) => custom,
         None => Box::new(open_key_values(&*store, group)?.0),
@@ -63,7 +72,7 @@ pub(super) fn load_survivor(
         let place = target.place_of(group);
         return Err(RecoveryError::DamagedLog { place, first: end.next(), last: found.last_index });
     }
-    Ok(Survivor { group, owner, machine, is_built_in, found, end })
+    Ok(Survivor { group, owner, machine, former, found, end })
 }
 
 /// Recovers the key-value store beside a typed state machine, if its cluster has one (C38).
@@ -98,7 +107,7 @@ pub(super) fn recover_store(
 
 /// Turns a replica into a new cluster.
 pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<RestoredGroup, RecoveryError> {
-    let Survivor { group, owner, mut machine, is_built_in, found, end } = survivor;
+    let Survivor { group, owner, mut machine, former, found, end } = survivor;
     let store = target.store.clone();
     let log = target.store.log();
     let entries_lost = found.last_index.0 - end.0;
@@ -113,6 +122,7 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
     let mut index = end.next();
     let term = Term(found.hard_state.term.max(last_term).0 + 1);
+    let start = start_position(Position { index: found.last_index, term }, None, SystemTime::now())?;
     target.record_cluster(group, &membership)?;
     let marked = LogBatch {
         truncate_from: Some(index),
@@ -120,8 +130,8 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
         ..LogBatch::append(group, vec![membership_entry(index, term, &membership)])
     };
     log.write(&[machine_record(group, owner.clone()), marked])?;
-    if let Some(former) = memberships(&found).next() {
-        record_recovery(&*log, group, former.cluster)?;
+    if let Some(former) = former {
+        record_recovery(&*log, group, former)?;
     }
     apply_log(&*log, group, &mut *machine, index)?;
     // This replica is the whole new cluster, so it can confirm its own skips (C20).
@@ -133,22 +143,32 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
     }
 
     let mut snapshot = FirstSnapshot::begin(&*store, group)?;
-    let mut source = machine.snapshot()?;
-    if is_built_in {
-        (_, index) = snapshot.copy_key_values(&mut BackupReader::new(source), None, None)?;
-    } else {
-        while let Some(piece) = source.read(PIECE_BYTES)? {
-            snapshot.write(&piece)?;
-        }
-        drop(source);
+    let cluster = membership.cluster;
+    snapshot.copy_state(&mut BackupReader::new(machine.snapshot()?), [cluster; 2], start)?;
+    if machine.external().is_some() {
         // An external state must name the new cluster before the log does.
         machine.flush()?;
     }
-    let cluster = membership.cluster;
     let node = target.identity.node;
-    let restart = snapshot.commit(group, index, term, membership)?;
+    let restart = snapshot.commit(group, start, membership)?;
     log.write(&[LogBatch { truncate_from: Some(found.base.index.next()), ..restart }])?;
+    let index = start.index;
     Ok(RestoredGroup { group: group.0, cluster, node, machine: owner, data_index: end, index, entries_lost })
+}
+
+/// Lets a store that has lost acknowledged writes start again, once it has no vote in any cluster with other members.
+pub(super) fn clear_lost_writes(target: &Target) -> Result<(), RecoveryError> {
+    let store = &*target.store;
+    if lost_writes::find(store)?.is_none() {
+        return Ok(());
+    }
+    for (group, _) in store.identity()?.iter().flat_map(|identity| identity.groups()) {
+        let found = store.log().recover(group, 0)?;
+        if memberships(&found).any(|it| !matches!(&it.nodes[..], [only] if only.id == target.identity.node)) {
+            return Ok(());
+        }
+    }
+    Ok(lost_writes::clear(store)?)
 }
 
 /// Returns the owner of the group's data, if that is the given state machine (C28).

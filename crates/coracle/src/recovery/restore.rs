@@ -5,31 +5,39 @@ use std::{
     io::{self, BufReader, Read},
     path::Path,
     sync::Arc,
+    time::SystemTime,
 };
 
+use bytes::{Buf, Bytes};
 use coracle_core::{ClusterFormat, ClusterId, GroupId, Incarnation, Index, NodeId, Term};
 use coracle_level::{
     Revision,
     machine::{BackupSummary, LevelMachine, LevelOptions},
 };
-use coracle_node::{has_tombstone, machine_record};
+use coracle_node::{
+    has_tombstone,
+    internal::{is_restoring, set_restoring},
+    machine_record,
+};
 use coracle_storage::{Identity, LogBatch, MachineId, MachineKind, StateMachine, StorageError, Store, files};
 
 use super::{
-    GROUP, PIECE_BYTES, RecoveryError, RestoredGroup, check_format,
+    GROUP, PIECE_BYTES, Position, RecoveryError, RestoredGroup, check_format,
     format::{Decoder, Header},
     new_cluster::{FirstSnapshot, Target, group_id, membership_entry, reserve},
     new_id,
     pending::{self, PendingRestore},
     rename::hold_during_rename,
+    start_position,
     stopped_node::BackupReader,
 };
 use crate::{
-    StorageUrl, StoreOptions, combined::store_group, incomplete_restore::with_suffix, open_store_with, overlay::Overlay,
+    StorageUrl, StoreOptions,
+    combined::store_group,
+    incomplete_restore::{check_not_recovering, incomplete_restore, with_suffix},
+    open_store_with,
+    overlay::Overlay,
 };
-
-/// First bytes of an external state's snapshot. The cluster ID follows, as a little-endian `u64`.
-const EXTERNAL_MARK: &[u8] = b"external";
 
 /// A cluster restored from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +60,7 @@ pub struct RestoredCluster {
 ///
 /// The cluster starts at least 10^9 above the backup's revision, and not below the Unix time in microseconds, so it
 /// does not reuse revisions or lease IDs that were issued after the backup. A later restore of the same backup starts
-/// higher. That relies on the clock; use [`restore_at`] if it cannot be trusted.
+/// higher, and terms skip ahead likewise. That relies on the clock; use [`restore_at`] if it cannot be trusted.
 ///
 /// A new directory is built as `NAME.part` and renamed when it is complete. The next restore into the same directory
 /// deletes a leftover `NAME.part`. A node refuses to start on an [incomplete restore](crate::incomplete_restore()).
@@ -102,6 +110,7 @@ pub(super) fn with_new_store<T>(
     options: &StoreOptions,
     fill: impl FnOnce(&mut Target) -> Result<T, RecoveryError>,
 ) -> Result<T, RecoveryError> {
+    check_not_recovering(url)?;
     let _pending = PendingRestore::begin(url)?;
     let create = |url: &StorageUrl| {
         let store = open_store_with(url, options)?;
@@ -197,6 +206,32 @@ pub(super) fn restore_group(
     // before the first read can block.
     let mut marker = target.is_new.then(|| FirstSnapshot::begin(&*store, GROUP)).transpose()?;
     store.directory().filter(|_| marker.is_some()).map_or(Ok(()), pending::hand_over)?;
+    let has_visible_marker = target.is_new
+        && (store.directory().and_then(incomplete_restore).is_some() || store.has_begun_snapshot(GROUP)?);
+    // Otherwise the side log holds the mark, until the identity names the group's cluster.
+    let needs_mark =
+        !has_visible_marker && !target.identity.clusters.contains_key(&group) && !is_restoring(&*log, group)?;
+    if needs_mark {
+        set_restoring(&*log, group, true)?;
+    }
+    let snapshot = marker.take_if(|_| group == GROUP).map_or_else(|| FirstSnapshot::begin(&*store, group), Ok);
+    let restored = snapshot.map_err(Into::into).and_then(|it| fill_group(target, group, it, backup, accepted));
+    if needs_mark && restored.is_err() && is_restoring(&*log, group).unwrap_or(false) {
+        // The caller gets the first error.
+        let _ = set_restoring(&*log, group, false);
+    }
+    restored
+}
+
+/// Copies a backup to a group's first snapshot, and starts its log.
+fn fill_group(
+    target: &mut Target,
+    group: GroupId,
+    mut snapshot: FirstSnapshot,
+    backup: &mut dyn Read,
+    accepted: Accepted,
+) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
+    let store = target.store.clone();
     let (mut decoder, header) = Decoder::open(BufReader::with_capacity(PIECE_BYTES, backup))?;
     // A backup without a header may come from a custom wrapper around the key-value store, so it has no known owner.
     let owner = header.as_ref().map(|header| machine_record(group, header.machine.clone()));
@@ -208,22 +243,24 @@ pub(super) fn restore_group(
         Accepted::KeyValue(requested) => requested,
         Accepted::AnyMachine => None,
     };
-    let mut snapshot = marker.take_if(|_| group == GROUP).map_or_else(|| FirstSnapshot::begin(&*store, group), Ok)?;
-    let (membership, data_index, index, term, summary) = if let Some(origin) = origin {
+    let (membership, data_index, start, summary) = if let Some(origin) = origin {
         let unknown = RecoveryError::Format { found: origin.format, supported: coracle_core::FORMAT_MAX };
         ClusterFormat::of(origin.format).ok_or(unknown)?;
         let membership = target.new_membership(origin.format)?;
-        copy_snapshot(&mut decoder, &mut snapshot, origin.cluster, membership.cluster)?;
-        (membership, origin.index, origin.index, origin.term, None)
+        let start = start_position(Position { index: origin.index, term: origin.term }, None, SystemTime::now())?;
+        let mut frames = Frames { decoder: Some(&mut decoder), piece: Bytes::new(), failure: None };
+        let copied = snapshot.copy_state(&mut frames, [origin.cluster, membership.cluster], start);
+        frames.failure.map_or(copied, Err)?;
+        (membership, origin.index, start, None)
     } else {
         let state = target.holds_state.then(|| store.kv(group)).transpose()?.filter(|kv| kv.incoming().is_some());
         if state.is_some() {
             // The rows get page checksums, which locks out older versions even if the backup came from one.
             target.identity.raise_format(ClusterFormat::V0_1_2.number());
         }
-        let (summary, index) = snapshot.copy_key_values(&mut decoder.rest, requested, state)?;
+        let (summary, start) = snapshot.copy_key_values(&mut decoder.rest, requested, state)?;
         check_format(summary.format)?;
-        (target.new_membership(summary.format)?, Index(summary.revision.0), index, Term(1), Some(summary))
+        (target.new_membership(summary.format)?, Index(summary.revision.0), start, Some(summary))
     };
 
     let _stopped = if decoder.has_store { reserve(target, group_id(store_group(group).0)?)? } else { None };
@@ -232,17 +269,18 @@ pub(super) fn restore_group(
 
     target.record_cluster(group, &membership)?;
     let cluster = membership.cluster;
-    let entry = membership_entry(index.next(), term, &membership);
-    let mut start = snapshot.commit(group, index, term, membership)?;
+    let index = start.index;
+    let entry = membership_entry(index.next(), start.term, &membership);
+    let mut first = snapshot.commit(group, start, membership)?;
     if origin.is_some() {
-        start.entries = entry.into();
+        first.entries = entry.into();
     }
-    let mut batches: Vec<LogBatch> = owner.into_iter().chain([start]).collect();
+    let mut batches: Vec<LogBatch> = owner.into_iter().chain([first]).collect();
     // One write starts both logs, so an interrupted restore leaves both groups empty.
     if let Some(store) = beside {
         batches.extend(store.commit(target)?);
     }
-    log.write(&batches)?;
+    store.log().write(&batches)?;
     let node = target.identity.node;
     Ok((RestoredGroup { group: group.0, cluster, node, machine, data_index, index, entries_lost: 0 }, summary))
 }
@@ -262,7 +300,7 @@ fn check_unused(target: &Target, group: GroupId) -> Result<(), RecoveryError> {
 struct CopiedStore {
     group: GroupId,
     snapshot: FirstSnapshot,
-    index: Index,
+    start: Position,
     format: u32,
 }
 
@@ -270,9 +308,9 @@ impl CopiedStore {
     fn read(target: &Target, group: GroupId, backup: &mut dyn Read) -> Result<CopiedStore, RecoveryError> {
         check_unused(target, group)?;
         let mut snapshot = FirstSnapshot::begin(&*target.store, group)?;
-        let (summary, index) = snapshot.copy_key_values(backup, None, None)?;
+        let (summary, start) = snapshot.copy_key_values(backup, None, None)?;
         check_format(summary.format)?;
-        Ok(CopiedStore { group, snapshot, index, format: summary.format })
+        Ok(CopiedStore { group, snapshot, start, format: summary.format })
     }
 
     /// Returns the writes that start the group's log.
@@ -280,7 +318,7 @@ impl CopiedStore {
         let membership = target.new_membership(self.format)?;
         target.record_cluster(self.group, &membership)?;
         let owner = machine_record(self.group, MachineId::new(MachineKind::KeyValue, None));
-        Ok([owner, self.snapshot.commit(self.group, self.index, Term(1), membership)?])
+        Ok([owner, self.snapshot.commit(self.group, self.start, membership)?])
     }
 }
 
@@ -292,21 +330,26 @@ pub(super) fn create_empty_store(target: &mut Target, group: GroupId, format: u3
     Ok(target.store.log().write(&batches)?)
 }
 
-/// Copies a custom state machine's snapshot. An external state stores the cluster ID from the snapshot's head with its
-/// data, and could not restart with the old one.
-fn copy_snapshot(
-    from: &mut Decoder<impl Read>,
-    to: &mut FirstSnapshot,
-    old: ClusterId,
-    new: ClusterId,
-) -> Result<(), RecoveryError> {
-    let [old, new] = [old, new].map(|cluster| [EXTERNAL_MARK, &cluster.0.to_le_bytes()].concat());
-    let mut is_first = true;
-    while let Some(mut piece) = from.next_piece()? {
-        if std::mem::take(&mut is_first) && piece.starts_with(&old) {
-            piece[..new.len()].copy_from_slice(&new);
+/// Reads a backup's frames as one snapshot.
+struct Frames<'a, R> {
+    /// `None` after the last frame.
+    decoder: Option<&'a mut Decoder<R>>,
+    piece: Bytes,
+    /// The cause, which the reader's own error would obscure.
+    failure: Option<RecoveryError>,
+}
+
+impl<R: Read> Read for Frames<'_, R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if let Some(decoder) = self.decoder.as_mut().filter(|_| self.piece.is_empty()) {
+            match decoder.next_piece() {
+                Ok(Some(piece)) => self.piece = piece.into(),
+                Ok(None) => self.decoder = None,
+                Err(error) => return Err(io::Error::other(self.failure.insert(error).to_string())),
+            }
         }
-        to.write(&piece)?;
+        let len = out.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut out[..len]);
+        Ok(len)
     }
-    Ok(())
 }

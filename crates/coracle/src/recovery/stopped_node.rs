@@ -8,9 +8,9 @@ use std::{
 use bytes::{Buf, Bytes};
 use coracle_core::{Index, Membership, Recovered, Term, Withdrawal};
 use coracle_level::machine::LevelMachine;
-use coracle_node::internal::contradicted_by;
+use coracle_node::internal::{contradicted_by, lost_writes};
 use coracle_replica::Start;
-use coracle_storage::{Identity, LogStore, SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{Identity, LogStore, SnapshotSource, StateMachine};
 
 use super::{GROUP, PIECE_BYTES, RecoveryError, check_format, replay};
 use crate::{
@@ -28,7 +28,10 @@ pub struct StoppedNode {
     machine: LevelMachine,
     log: Arc<dyn LogStore>,
     damaged_state: Option<String>,
+    /// The storage server's record of lost writes.
     lost: Option<LostWrites>,
+    /// Location of the node's own record of lost writes.
+    mark: Option<String>,
     place: String,
     accepts_data_loss: bool,
 }
@@ -55,7 +58,9 @@ impl StoppedNode {
         let (mut machine, damaged_state) = replay::open_key_values(&*store, GROUP)?;
         let start = replay::load(&*store, GROUP, &mut machine, place())?;
         let log = store.log();
-        Ok(StoppedNode { identity, start, machine, log, damaged_state, lost, place: place(), accepts_data_loss: false })
+        let mark = lost_writes::find(&*store)?.map(|mark| mark.place);
+        let place = place();
+        Ok(StoppedNode { identity, start, machine, log, damaged_state, lost, mark, place, accepts_data_loss: false })
     }
 
     /// Returns the node's identity.
@@ -94,10 +99,11 @@ impl StoppedNode {
         self.damaged_state.as_deref()
     }
 
-    /// Returns [`StorageError::Lost`] if the storage server is known to have lost acknowledged writes. The node then
+    /// Returns an error if the node or its storage server is known to have lost acknowledged writes. The node then
     /// refuses to start.
-    pub fn lost_writes(&self) -> Option<StorageError> {
-        self.lost.as_ref().map(LostWrites::error)
+    pub fn lost_writes(&self) -> Option<RecoveryError> {
+        let own = || self.mark.clone().map(|place| RecoveryError::LostWrites { place });
+        self.lost.as_ref().map(|lost| lost.error().into()).or_else(own)
     }
 
     /// Returns the latest membership in the log.
@@ -115,24 +121,21 @@ impl StoppedNode {
         (term, end)
     }
 
-    /// Checks that a backup would include the whole log.
+    /// Checks that a backup would include every write that this node has acknowledged.
     ///
     /// # Errors
     /// [`RecoveryError::DamagedLog`] if the log continues after [`end`](StoppedNode::end), or the
     /// [lost writes](StoppedNode::lost_writes).
     pub fn check_log(&self) -> Result<(), RecoveryError> {
-        if let Some(lost) = self.lost_writes() {
-            return Err(lost.into());
-        }
         let ((_, end), last) = (self.end(), self.log().last_index);
         if end < last {
             return Err(RecoveryError::DamagedLog { place: self.place.clone(), first: end.next(), last });
         }
-        Ok(())
+        self.lost_writes().map_or(Ok(()), Err)
     }
 
     /// Lets [`backup`](StoppedNode::backup) omit a corrupt log entry and all later entries, including acknowledged
-    /// writes, and use data that has [lost writes](StoppedNode::lost_writes).
+    /// writes, or the writes that the node has already lost.
     #[must_use]
     pub fn accept_data_loss(self) -> StoppedNode {
         StoppedNode { accepts_data_loss: true, ..self }

@@ -1,19 +1,25 @@
 //! Backup, restore and recovery from quorum loss, for every kind of state machine and any group.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
 use coracle::{
     BuildError, Builder, Configuration, External, ExternalError, ExternalState, Groups, MemoryNetwork, Recovery,
     RecoveryError, RestoredGroup, StartError,
-    core::{Entry, EntryBatch, GroupId, Index},
+    core::{Entry, EntryBatch, GroupId, Index, Term},
     open_store,
     prelude::*,
     storage::{
         Applied, LogBatch, Result as StorageResult, SnapshotReader, SnapshotSource, StatePosition, Store,
         faulty::{Fault, Faults, FaultyStore, Op},
     },
+    typed::{Record, RecordChange, TypedExternal, TypedExternalState},
 };
+use futures_util::FutureExt;
 
 use crate::common::{DEADLINE, build_all, get};
 
@@ -85,6 +91,52 @@ impl ExternalState for Database {
     }
 }
 
+/// The typed equivalent of [`Database`]. Its transactions never fail, so it needs no rollback.
+#[derive(Clone, Default)]
+struct Table(Arc<Mutex<(String, BTreeMap<Bytes, Bytes>)>>);
+
+impl TypedExternalState for Table {
+    type Command = String;
+    type Reply = ();
+    type Query = ();
+    type Answer = String;
+
+    async fn recover(&mut self) -> Result<Vec<Record>, ExternalError> {
+        Ok(self.0.lock().unwrap().1.clone().into_iter().collect())
+    }
+
+    async fn apply(&mut self, word: String, _: &mut ApplyContext) -> Result<(), ExternalError> {
+        self.0.lock().unwrap().0 += &word;
+        Ok(())
+    }
+
+    async fn commit(&mut self, changes: &[RecordChange]) -> Result<(), ExternalError> {
+        let records = &mut self.0.lock().unwrap().1;
+        for (key, value) in changes {
+            records.remove(key);
+            records.extend(value.clone().map(|value| (key.clone(), value)));
+        }
+        Ok(())
+    }
+
+    async fn query(&mut self, (): ()) -> Result<String, ExternalError> {
+        Ok(self.0.lock().unwrap().0.clone())
+    }
+
+    async fn save(&mut self) -> Result<Box<dyn io::Read + Send>, ExternalError> {
+        Ok(Box::new(io::Cursor::new(self.0.lock().unwrap().0.clone())))
+    }
+
+    async fn load(&mut self, snapshot: &mut dyn io::Read, records: &[Record]) -> Result<(), ExternalError> {
+        *self.0.lock().unwrap() = (io::read_to_string(snapshot)?, records.iter().cloned().collect());
+        Ok(())
+    }
+}
+
+fn typed_external(table: &Table) -> TypedExternal<Table> {
+    TypedExternal::new(table.clone()).now_or_never().unwrap().unwrap()
+}
+
 /// A state machine whose every change is durable at once.
 #[derive(Clone)]
 struct Durable(Arc<Mutex<InMemory<Text>>>);
@@ -128,14 +180,16 @@ enum State {
     Typed,
     Durable(Durable),
     External(Database),
+    TypedExternal(Table),
 }
 
-const STATES: [fn() -> State; 5] = [
+const STATES: [fn() -> State; 6] = [
     || State::KeyValue,
     || State::InMemory,
     || State::Typed,
     || State::Durable(Durable(Arc::new(Mutex::new(InMemory::new(Text::default()))))),
     || State::External(Database::default()),
+    || State::TypedExternal(Table::default()),
 ];
 
 fn external(database: &Database) -> External<Database> {
@@ -162,6 +216,7 @@ impl Host {
             State::Typed => builder.state_machine(Typed::new(Words::default())),
             State::Durable(machine) => builder.state_machine(machine.clone()),
             State::External(database) => builder.state_machine(external(database)),
+            State::TypedExternal(table) => builder.state_machine(typed_external(table)),
         }
     }
 
@@ -177,6 +232,7 @@ impl Host {
             State::Typed => recovery.recover_with(1, Typed::new(Words::default())),
             State::Durable(machine) => recovery.recover_with(1, machine.clone()),
             State::External(database) => recovery.recover_with(1, external(database)),
+            State::TypedExternal(table) => recovery.recover_with(1, typed_external(table)),
         }
     }
 
@@ -205,6 +261,8 @@ async fn append(node: &Node, text: &str) {
         node.db().put("text", read(node).await + text).await.unwrap();
     } else if let Ok(words) = node.typed::<Words>() {
         words.propose(text.to_owned()).await.unwrap();
+    } else if let Ok(table) = node.typed::<TypedExternal<Table>>() {
+        table.propose(text.to_owned()).await.unwrap();
     } else {
         node.catch_up().await.unwrap();
         node.propose(text.to_owned()).await.unwrap();
@@ -217,6 +275,9 @@ async fn read(node: &Node) -> String {
     }
     if let Ok(words) = node.typed::<Words>() {
         return words.query(()).await.unwrap();
+    }
+    if let Ok(table) = node.typed::<TypedExternal<Table>>() {
+        return table.query(()).await.unwrap();
     }
     node.catch_up().await.unwrap();
     String::from_utf8(node.query("", Consistency::Stale).await.unwrap().data.to_vec()).unwrap()
@@ -231,8 +292,8 @@ async fn backup_of(node: &Node) -> Vec<u8> {
 
 /// Runs `test` concurrently for each kind of state machine.
 async fn for_each_state<F: Future<Output = ()>>(test: impl Fn(fn() -> State) -> F) {
-    let [a, b, c, d, e] = STATES.map(test);
-    tokio::join!(a, b, c, d, e);
+    let [a, b, c, d, e, f] = STATES.map(test);
+    tokio::join!(a, b, c, d, e, f);
 }
 
 /// Starts a two-node cluster that holds "ab", with a snapshot after "a".
@@ -272,7 +333,7 @@ async fn recovery_keeps_unapplied_entries_and_can_be_rerun_after_any_failed_writ
         tokio::join!(nodes[0].shutdown(), nodes[1].shutdown());
         let (host, (term, last)) = (&hosts[0], nodes[0].log_end());
         let mut expected = "ab";
-        if !matches!(host.state, State::KeyValue | State::Typed) {
+        if !matches!(host.state, State::KeyValue | State::Typed | State::TypedExternal(_)) {
             // The lost leader may have committed and acknowledged this entry.
             let entry = EntryBatch::new(last.next(), term, [Entry::command("c")]);
             host.store.log().write(&[LogBatch::append(GroupId(1), vec![entry])]).unwrap();
@@ -293,10 +354,102 @@ async fn recovery_keeps_unapplied_entries_and_can_be_rerun_after_any_failed_writ
         }
         let recovered = host.recover(host.store.clone()).unwrap();
         assert_ne!(Some(recovered.cluster), nodes[0].status().cluster);
-        assert_eq!(recovered.index.0 > 1_000_000_000, matches!(host.state, State::KeyValue));
+        assert!(recovered.index.0 > 1_000_000_000);
         host.check_cluster(expected, Host::new(state())).await;
     })
     .await;
+}
+
+/// Restarts a host's node a few times. Returns the first and the last term and index that it has issued.
+async fn issue(host: &Host) -> [(Term, Index); 2] {
+    let mut issued = Vec::new();
+    for _ in 0..3 {
+        let node = host.start().await.unwrap();
+        let token = node.while_leader(async |token| token).await.unwrap();
+        issued.push((token.term, node.log_end().1));
+        append(&node, "+").await;
+        issued.push((token.term, node.log_end().1));
+        node.shutdown().await;
+    }
+    [issued[0], issued[5]]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c23_indexes_and_terms_never_repeat_after_restores_and_recoveries() {
+    for_each_state(async |state| {
+        let mut host = Host::new(state());
+        let mut last = issue(&host).await[1];
+        for is_recovery in [false, false, true, true, false] {
+            let node = host.start().await.unwrap();
+            let backup = backup_of(&node).await;
+            let text = read(&node).await;
+            node.shutdown().await;
+            // The old cluster continues beyond the data that survives.
+            last = last.max(issue(&host).await[1]);
+            host = Host::new(state());
+            Recovery::from_store(host.store.clone()).unwrap().restore(1, &backup[..]).unwrap();
+            if is_recovery {
+                last = last.max(issue(&host).await[1]);
+                last = (Term(last.0.0 + 100), Index(last.1.0 + 100));
+                host.recover(host.store.clone()).unwrap();
+            }
+            let [first, newest] = issue(&host).await;
+            assert!(first.0 > last.0 && first.1 > last.1, "{first:?} after {last:?}");
+            last = newest;
+            let node = host.start().await.unwrap();
+            assert_eq!(read(&node).await, text + if is_recovery { "++++++" } else { "+++" });
+            node.shutdown().await;
+        }
+    })
+    .await;
+}
+
+/// Keeps its applied index inside its snapshots.
+#[derive(Default)]
+struct OwnIndex(Index);
+
+impl StateMachine for OwnIndex {
+    fn applied(&self) -> Applied {
+        Applied { applied: self.0, flushed: Index::ZERO }
+    }
+
+    fn apply(&mut self, entries: &[EntryBatch], _: &mut Vec<Bytes>) -> StorageResult<()> {
+        self.0 = entries.last().map_or(self.0, EntryBatch::last);
+        Ok(())
+    }
+
+    fn query(&mut self, _: &[u8]) -> StorageResult<Bytes> {
+        Ok(Bytes::new())
+    }
+
+    fn flush(&mut self) -> StorageResult<Index> {
+        Ok(Index::ZERO)
+    }
+
+    fn is_durable(&self) -> bool {
+        false
+    }
+
+    fn snapshot(&mut self) -> StorageResult<Box<dyn SnapshotSource>> {
+        Ok(Box::new(Bytes::from(self.0.0.to_be_bytes().to_vec())))
+    }
+
+    fn install(&mut self, _: Index, snapshot: &mut SnapshotReader<'_>) -> StorageResult<()> {
+        let mut bytes = [0; 8];
+        snapshot.read_exact(&mut bytes).unwrap();
+        self.0 = Index(u64::from_be_bytes(bytes));
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_machine_that_ignores_the_restored_index_is_told_so() {
+    let start = |host: &Host| host.builder(&MemoryNetwork::new(), 1).state_machine(OwnIndex::default()).build();
+    let backup = backup_of(&start(&Host::new(State::KeyValue)).await.unwrap()).await;
+    let host = Host::new(State::KeyValue);
+    Recovery::from_store(host.store.clone()).unwrap().restore(1, &backup[..]).unwrap();
+    let text = start(&host).await.unwrap_err().to_string();
+    assert!(text.contains("StateMachine::install must adopt"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

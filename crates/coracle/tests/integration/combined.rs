@@ -243,6 +243,8 @@ async fn backup_restores_both_groups_or_neither() {
         recovery.restore(1, &backup[..len]).unwrap_err();
     }
     recovery.restore(1, &backup[..]).unwrap();
+    let ends = recovery.groups().unwrap().into_iter().map(|group| group.log_end);
+    assert_eq!(ends.filter(|(term, index)| term.0 >= 20_000 && index.0 > 1_000_000_000).count(), 2);
     let network = MemoryNetwork::new();
     let restored = on(&network, 0, &store).build().await.unwrap();
     write_both(&restored, 1).await;

@@ -56,11 +56,14 @@ async fn task_sees_all_earlier_commands_and_ends_with_its_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tokens_from_different_clusters_are_unordered() {
+async fn tokens_are_ordered_by_term_whatever_their_cluster() {
     let mut tokens = Vec::new();
-    for _ in 0..2 {
+    for restarts in 0..8 {
         let cluster = TestCluster::start(1).await;
+        for _ in 0..restarts {
+            cluster.restart(0).await.while_leader(std::future::ready).await.unwrap();
+        }
         tokens.push(cluster.node(0).while_leader(std::future::ready).await.unwrap());
     }
-    assert_eq!(tokens[0].partial_cmp(&tokens[1]), None);
+    assert!(tokens.is_sorted_by(|older, newer| older.cmp(newer).is_lt()), "{tokens:?}");
 }

@@ -274,6 +274,24 @@ async fn c28_restored_data_belongs_to_the_key_value_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn c23_wrapped_key_value_store_skips_revisions_in_a_restore_and_a_recovery() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = url("file:DIR", folder.path());
+    let original = start(wrapped(&StorageUrl::Memory)).await;
+    let mut backup = Vec::new();
+    original.backup().await.unwrap().write_to(&mut backup).await.unwrap();
+    let restored = coracle::Recovery::from_store(open_store(&url).unwrap()).unwrap().restore(1, &backup[..]).unwrap();
+    start(wrapped(&url)).await.shutdown().await;
+    let store = open_store(&url).unwrap();
+    let wrapper = Wrapper(LevelMachine::open(store.kv(GROUP).unwrap(), LevelOptions::default()).unwrap());
+    let recovered = coracle::Recovery::from_store(store).unwrap().recover_with(1, wrapper).unwrap();
+    assert!(restored.index.0 > 1_000_000_000 && recovered.index.0 > restored.index.0 + 1_000_000_000);
+    let node = start(wrapped(&url)).await;
+    assert!(node.status().applied_index >= recovered.index);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn c28_unnamed_data_takes_on_a_name_for_good() {
     let store = open_store(&StorageUrl::Memory).unwrap();
     let builder = || custom(member(&MemoryNetwork::new(), 1).store(store.clone()));

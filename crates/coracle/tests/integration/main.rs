@@ -12,6 +12,7 @@ mod damaged_state;
 mod examples;
 mod format_hold;
 mod groups;
+mod guards;
 mod join;
 mod leading;
 mod locks;

@@ -220,6 +220,23 @@ async fn swap_resumes_from_the_layouts_that_an_interruption_leaves() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn c20_node_joins_a_cluster_that_was_restored_at_the_highest_revision() {
+    let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let original = start(&network, "/memory/1", StorageUrl::Memory).await;
+    let mut backup = Vec::new();
+    original.backup().await.unwrap().write_to(&mut backup).await.unwrap();
+    let storage = url(folder.path(), "restored");
+    let highest = Some(Revision(8_000_000_000_000_000));
+    restore_at(&storage, &StoreOptions::default(), "coracle", &mut &backup[..], highest).unwrap();
+    let first = start(&network, "/memory/2", storage).await;
+    let joining = Node::builder().network(&network).address("/memory/3").storage("memory:").join(["/memory/2"]);
+    let second = joining.build().await.unwrap();
+    second.wait_until_voter(second.id(), crate::common::DEADLINE).await.unwrap();
+    assert!(second.status().term.0 > 1 << 32);
+    tokio::join!(first.shutdown(), second.shutdown());
+}
+
 /// Backup whose first read panics. The restore then leaves its unfinished directory, as after a kill.
 struct Interrupted;
 

@@ -449,7 +449,8 @@ impl Raft {
             if message.term > Term::MAX {
                 return Some("a term out of range");
             }
-            if message.term.0 > self.term.0.saturating_add(TERMS_AHEAD_MAX) {
+            // A joining node has no term to compare with, and a restored cluster starts at a high one.
+            if message.term.0 > self.term.0.saturating_add(TERMS_AHEAD_MAX) && self.log.last_index() > Index::ZERO {
                 return Some("a term too far ahead");
             }
         }

@@ -32,6 +32,7 @@ mod form_cluster;
 pub(crate) mod invite;
 mod join_cluster;
 pub(crate) mod join_requests;
+pub mod lost_writes;
 mod moved;
 pub(crate) mod persist;
 mod reach;
@@ -138,6 +139,7 @@ pub(crate) async fn bootstrap(
     if let Some(first_entry) = first_entry {
         return enter_as_companion(first_entry.await, resources, state).await.map(|()| StartKind::New);
     }
+    check_not_restoring(options, resources).await?;
     match enter(options, limit, resources, state, process).await {
         Err(refusal) if start.replace_wiped && replace::is_wiped(&refusal) => {
             let cluster =
@@ -146,6 +148,16 @@ pub(crate) async fn bootstrap(
         }
         entered => entered.map(|()| StartKind::New),
     }
+}
+
+/// Refuses to bootstrap an empty cluster in place of the one that a restore was creating (C23).
+async fn check_not_restoring(options: &GroupOptions, resources: &Resources) -> Result<(), StartError> {
+    if matches!(options.founding, BootstrapMode::Join(_) | BootstrapMode::Standby) {
+        return Ok(());
+    }
+    let group = options.group;
+    let reading = resources.blocking(move |resources| Ok(side_log::is_restoring(&*resources.store.log(), group)?));
+    if reading.await? { Err(Configuration::RestoreIncomplete.into()) } else { Ok(()) }
 }
 
 /// Refuses data that does not belong with the listed peers, and holds writes if that cannot be ruled out.

@@ -75,6 +75,22 @@ pub fn record_recovery(log: &dyn LogStore, group: GroupId, former: ClusterId) ->
     record_origin(log, group, Origin::Recovered { former })
 }
 
+/// Returns whether a restore into a group with an empty log has begun, and has not reported a failure.
+///
+/// # Errors
+/// Fails if the log cannot be read.
+pub fn is_restoring(log: &dyn LogStore, group: GroupId) -> Result<bool, StorageError> {
+    Ok(SideLog::read(log, group)?.origin == Some(Origin::Restoring))
+}
+
+/// Records that a restore into a group has begun, or has failed.
+///
+/// # Errors
+/// Fails if the log cannot be read or written.
+pub fn set_restoring(log: &dyn LogStore, group: GroupId, is_restoring: bool) -> Result<(), StorageError> {
+    record_origin(log, group, if is_restoring { Origin::Restoring } else { Origin::Requested })
+}
+
 pub(crate) fn record_origin(log: &dyn LogStore, group: GroupId, origin: Origin) -> Result<(), StorageError> {
     log.write(&[SideLog { origin: Some(origin), ..SideLog::read(log, group)? }.batch(group)])
 }
@@ -185,7 +201,7 @@ mod tests {
         let log = MemoryStore::new().log();
         let group = GroupId(1);
         let recovered = Origin::Recovered { former: ClusterId(7) };
-        for origin in [Origin::Settled, Origin::Unasked, Origin::Requested, recovered] {
+        for origin in [Origin::Settled, Origin::Unasked, Origin::Requested, recovered, Origin::Restoring] {
             let written = SideLog {
                 first: Some(coracle_core::Membership::of_voters([NodeId(1)]).encode()),
                 machine: Some(machine()),

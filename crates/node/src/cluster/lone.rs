@@ -26,6 +26,8 @@ pub(crate) enum Origin {
     Requested,
     /// The node is alone after a recovery. Survivors of the former cluster may still be running.
     Recovered { former: ClusterId },
+    /// A restore has begun. It is complete once the group has a log.
+    Restoring,
 }
 
 impl Wire for Origin {}

@@ -1,6 +1,6 @@
 //! Runs a task while the node leads.
 
-use std::{cmp::Ordering, time::Duration};
+use std::time::Duration;
 
 use coracle_core::{ClusterId, Term};
 use tokio::time::sleep;
@@ -12,21 +12,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Identifies one leadership, for [`Node::while_leader`]. A later leader's token is greater.
 ///
-/// A restore or a recovery creates a new cluster, which reuses terms. Tokens from different clusters are therefore
-/// unordered: `<` and `>` are both false.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// That also holds across a restore or a recovery, which skips terms, so a receiver only needs to keep the highest
+/// `term`. Tokens from different groups, or from unrelated clusters, have no meaningful order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub struct FencingToken {
-    /// The cluster's ID.
-    pub cluster: ClusterId,
     /// The leader's term.
     pub term: Term,
-}
-
-impl PartialOrd for FencingToken {
-    fn partial_cmp(&self, other: &FencingToken) -> Option<Ordering> {
-        (self.cluster == other.cluster).then(|| self.term.cmp(&other.term))
-    }
+    /// The cluster's ID.
+    pub cluster: ClusterId,
 }
 
 impl Node {

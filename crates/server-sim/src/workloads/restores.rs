@@ -102,6 +102,7 @@ pub(crate) fn restore(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
     let kept = archive::REPLAYED.lock().take().or(BACKUP.lock().take());
     let backup = kept.unwrap_or_else(|| eventually("a backup is complete", || download(clients)));
     let (revision, expected) = read(&backup);
+    let old_term = highest_term(clients);
     cluster.restore(&backup)?;
 
     let (_, found) = read(&eventually("the restored cluster is backed up", || download(clients)));
@@ -117,8 +118,17 @@ pub(crate) fn restore(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
     if writes.values().flatten().chain([&revision]).any(|used| *used >= next) {
         violation(format_args!("the restored cluster has reused revision {next}"));
     }
+    if let Some(term) = highest_term(clients).filter(|term| Some(*term) <= old_term) {
+        violation(format_args!("the restored cluster has reused term {term}"));
+    }
     count("clusters restored");
     Ok(())
+}
+
+/// Returns the highest term among the nodes that answer.
+fn highest_term(clients: &Clients) -> Option<u64> {
+    let views = clients.block_on(clients.native(ADMIN, None).statuses());
+    views.into_iter().filter_map(|view| Some(view.status.ok()?.term)).max()
 }
 
 /// Returns the label of each of the workload's values.

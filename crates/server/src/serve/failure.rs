@@ -1,10 +1,11 @@
 //! Exit codes and messages for nodes that do not start, or that stop on their own.
 
-use std::{io, net::SocketAddr, path::Path};
+use std::{io, net::SocketAddr};
 
 use coracle::{
     BuildError, Configuration, FoundingRefusal, JoinRefusal, Node, StartError, StopReason, StorageUrl,
     core::{ConfigError, Fatal},
+    internal::lost_writes,
 };
 
 use super::{
@@ -12,7 +13,7 @@ use super::{
     notify,
 };
 use crate::{
-    commands::recovery::{lost_writes, salvage},
+    commands::recovery::{explain_interruption, salvage},
     common::{
         exit::{Code, Failure, Outcome, start_code},
         quote::{holder, quote},
@@ -22,6 +23,19 @@ use crate::{
 
 /// Returns the failure for a node that did not start.
 pub(crate) fn from_start_error(error: BuildError, args: &ServeArgs) -> Failure {
+    match &error {
+        BuildError::Start(StartError::LostWrites { note, .. }) => {
+            return Failure::new(lost_writes_code(), error.to_string()).hint(note.clone());
+        }
+        BuildError::Start(StartError::Configuration(
+            Configuration::RestoreIncomplete | Configuration::RecoveryIncomplete { .. },
+        )) => {
+            if let Some(failure) = args.directory().and_then(explain_interruption) {
+                return failure;
+            }
+        }
+        _ => {}
+    }
     let (text, commands) = next_steps::after_start(&error, args);
     salvage::suggest(Failure::new(start_code(&error), message(&error)).steps(&text, commands), args.directory())
 }
@@ -79,13 +93,6 @@ pub(super) fn from_listen_error(
 /// Returns the exit code after losing acknowledged writes. After [`Code::Damaged`], systemd would keep restarting.
 fn lost_writes_code() -> Code {
     if notify::is_managed() { Code::Refused } else { Code::Damaged }
-}
-
-/// Refuses to start a node that has lost acknowledged writes, because it must not vote again.
-pub(super) fn check_lost_writes(directory: &Path) -> Outcome {
-    let Some(earlier) = lost_writes::recorded(directory)? else { return Ok(()) };
-    let text = format!("this node must not restart, as recorded in {}", directory.join(lost_writes::FILE).display());
-    Err(Failure::new(lost_writes_code(), text).hint(earlier))
 }
 
 /// Returns the failure for a node that has stopped. `replacement` returns the steps for a node whose data is older than
@@ -147,8 +154,12 @@ pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &No
         return Err(salvage::suggest(failure, args.directory()));
     }
     let outcome = from_stop_reason(reason, fatal, args, || next_steps::replace_restored(args, status));
-    if has_lost_writes && let (Err(failure), Some(directory)) = (&outcome, args.directory()) {
-        lost_writes::record(directory, failure);
+    // Only a running node knows its members, so later starts repeat these steps.
+    if has_lost_writes
+        && let (Err(failure), Some(directory)) = (&outcome, args.directory())
+        && let Err(error) = lost_writes::record_in(directory, &failure.to_string())
+    {
+        tracing::warn!(%error, "failed to record the next steps");
     }
     outcome
 }

@@ -35,16 +35,13 @@ use self::{
     args::{RedisMode, ServeArgs},
     notify::ServiceManager,
 };
-use crate::{
-    commands::recovery,
-    common::{
-        archive::ArchiveAccess,
-        connect::ClusterArgs,
-        exit::{Code, Failure, Outcome},
-        out,
-        shutdown::ShutdownRequest,
-        stderr,
-    },
+use crate::common::{
+    archive::ArchiveAccess,
+    connect::ClusterArgs,
+    exit::{Code, Failure, Outcome},
+    out,
+    shutdown::ShutdownRequest,
+    stderr,
 };
 
 /// Reads the options again and applies the log level, or returns why that failed.
@@ -53,8 +50,6 @@ type Reload = fn() -> Result<(), String>;
 pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) -> Outcome {
     check::plaintext(&args)?;
     check::redis_mode(&args)?;
-    args.directory().map_or(Ok(()), recovery::check_start)?;
-    args.directory().map_or(Ok(()), failure::check_lost_writes)?;
     let log_entries_kept = check::log_entries_kept(&args)?;
     let name = args.name.clone().unwrap_or_else(name::of_host);
     stderr::start_queue().map_err(|error| Failure::io("cannot start the log's thread", &error))?;

@@ -59,9 +59,6 @@ struct Sources {
 }
 
 impl Salvage {
-    /// The file that marks a directory whose node has lost acknowledged writes.
-    pub const LOST_WRITES_FILE: &str = "lost-writes";
-
     /// Reads and combines the directories. No node can start on them until this is dropped.
     ///
     /// # Errors
@@ -151,7 +148,7 @@ impl Sources {
         let node = identity.as_ref().map(|identity| identity.node).or_else(|| log.as_ref()?.only_node());
         if log.as_ref().is_some_and(Log::has_reliable_end)
             && inspect::has_durability_mark(directory)
-            && !directory.join(Salvage::LOST_WRITES_FILE).exists()
+            && !directory.join(coracle_node::internal::lost_writes::FILE).exists()
         {
             self.witnesses.extend(node);
         } else {

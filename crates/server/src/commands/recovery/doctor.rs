@@ -14,7 +14,7 @@ use coracle::{
 };
 use serde_json::{Value as Json, json};
 
-use super::{as_json, describe, lost_writes, read_only::openable, salvage, source::read, warn_of_other_groups};
+use super::{as_json, describe, read_only::openable, salvage, source::read, warn_of_other_groups};
 use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
@@ -120,7 +120,7 @@ fn check_directory(cluster: &ClusterArgs, args: &DoctorArgs, path: &Path) -> Out
             problems.push(Problem { text: error.to_string(), step: REDUNDANT, commands });
         }
     }
-    if lost_writes::recorded(path)?.is_some() {
+    if coracle::internal::lost_writes::find_in(path).map_err(RecoveryError::from)?.is_some() {
         let text = "this node has lost writes that it acknowledged".to_owned();
         problems.push(Problem { text, step: "Replace the node:", commands: known.replace() });
     }

@@ -1,4 +1,4 @@
-//! Detects leftovers from an interrupted `coracle restore` or `coracle recover`.
+//! Next steps after an interrupted `coracle restore` or `coracle recover`.
 
 use std::path::Path;
 
@@ -9,21 +9,19 @@ use crate::common::{
     quote::{holder, quote},
 };
 
-/// Refuses to start a new node in a directory that an interrupted command was writing to. The node would bootstrap an
-/// empty cluster.
-pub(crate) fn check_start(directory: &Path) -> Outcome {
+/// Returns the failure for a directory that the library has refused because of such leftovers, if they still exist.
+pub(crate) fn explain_interruption(directory: &Path) -> Option<Failure> {
     if let Some(swap) = DirectorySwap::interrupted(directory) {
         let command = format!("coracle recover {}", quote(&swap.path.display().to_string()));
-        return Err(interrupted("recover", &swap.path).steps("Run it again to finish:", [command]));
+        return Some(interrupted("recover", &swap.path).steps("Run it again to finish:", [command]));
     }
-    check_not_split(directory)?;
-    let Some(remains) = incomplete_restore(directory) else { return Ok(()) };
+    let Some(remains) = incomplete_restore(directory) else { return check_not_split(directory).err() };
     if holder(&remains).or_else(|| holder(directory)).is_some() {
         let text = format!("`coracle restore` is still writing to {}", directory.display());
-        return Err(Failure::new(Code::Configuration, text).hint("Start the node once the restore has finished."));
+        return Some(Failure::new(Code::Configuration, text).hint("Start the node once the restore has finished."));
     }
     let delete = format!("rm -r {}", quote(&remains.display().to_string()));
-    Err(interrupted("restore", directory)
+    Some(interrupted("restore", directory)
         .steps("Run the restore again. To start without the backup's data instead, check that this path holds nothing else and delete it:", [delete]))
 }
 
@@ -39,17 +37,4 @@ pub(super) fn check_not_split(directory: &Path) -> Outcome {
 fn interrupted(command: &str, directory: &Path) -> Failure {
     let text = format!("`coracle {command}` was interrupted, and the data in {} is incomplete", directory.display());
     Failure::new(Code::Configuration, text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn partly_moved_data_prevents_the_start() {
-        let directory = tempfile::tempdir().unwrap();
-        assert!(check_start(directory.path()).is_ok());
-        std::fs::create_dir(directory.path().join("recovery.old.part")).unwrap();
-        assert_eq!(check_start(directory.path()).unwrap_err().code, Code::Configuration);
-    }
 }

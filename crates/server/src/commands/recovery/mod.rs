@@ -6,7 +6,6 @@ mod doctor;
 mod import;
 mod interrupted;
 mod load;
-pub(crate) mod lost_writes;
 mod read_only;
 mod recover;
 mod restore;
@@ -20,7 +19,7 @@ use std::{
 
 use clap::Args;
 use coracle::{
-    BuildError, RecoveryError, StoppedNode, StorageUrl,
+    BuildError, RecoveryError, StoppedNode,
     level::{Revision, machine::BackupSummary},
     storage::StorageError,
 };
@@ -32,7 +31,7 @@ pub(crate) use self::{
     backup::{BackupArgs, backup},
     doctor::{DoctorArgs, doctor},
     import::{ImportArgs, import},
-    interrupted::check_start,
+    interrupted::explain_interruption,
     recover::{RecoverArgs, recover},
     restore::{RestoreArgs, restore},
 };
@@ -81,27 +80,14 @@ pub(crate) struct LossArgs {
 
 impl LossArgs {
     /// Fails if the node's data lacks writes, or only warns if the operator has accepted that.
-    fn check(self, node: StoppedNode, url: &StorageUrl) -> Outcome<StoppedNode> {
-        let mut losses = Vec::from_iter(node.check_log().err().map(|error| error.to_string()));
-        if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
-            && lost_writes::recorded(path)?.is_some()
-        {
-            let marker = path.join(lost_writes::FILE);
-            let last = node.log().last_index;
-            losses.push(format!(
-                "this node has lost writes that it acknowledged after entry {last}, as recorded in {}",
-                marker.display()
-            ));
-        }
-        if losses.is_empty() {
-            return Ok(node);
-        }
+    fn check(self, node: StoppedNode) -> Outcome<StoppedNode> {
+        let Err(loss) = node.check_log() else { return Ok(node) };
         if !self.accept_data_loss {
-            return Err(Failure::new(Code::Damaged, losses.join("; ")).hint(
+            return Err(Failure::new(Code::Damaged, loss.to_string()).hint(
                 "Use another node's data or a backup if you can; `coracle doctor` shows how to repair this node. To continue without those writes, add --accept-data-loss.",
             ));
         }
-        out::message(format_args!("warning: {}", losses.join("; ")));
+        out::message(format_args!("warning: {loss}"));
         Ok(node.accept_data_loss())
     }
 }
@@ -155,7 +141,7 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Incomplete { .. } => Failure::new(Code::Damaged, text).hint(
                 "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
             ),
-            RecoveryError::DamagedLog { .. } => Failure::new(Code::Damaged, text),
+            RecoveryError::DamagedLog { .. } | RecoveryError::LostWrites { .. } => Failure::new(Code::Damaged, text),
             RecoveryError::NotReplaced { storage, .. } => {
                 let storage = quote(&storage);
                 Failure::new(Code::Io, text)

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::{
     LossArgs, RevisionArgs, as_json, blocking, describe,
     interrupted::check_not_split,
-    lost_writes, salvage,
+    salvage,
     source::{directory, read},
 };
 use crate::common::{
@@ -140,17 +140,14 @@ async fn approve(
         return Err(RecoveryError::OtherGroups { place: url.to_string() }.into());
     }
     let members = node.membership().cloned().unwrap_or_else(|| Membership::of_voters([]));
-    let has_lost_writes = match url {
-        StorageUrl::File { path, .. } | StorageUrl::Sled { path } => lost_writes::recorded(path)?.is_some(),
-        _ => node.lost_writes().is_some(),
-    };
+    let has_lost_writes = node.lost_writes().is_some();
     let is_complete = node.log().damaged.is_empty();
     let survey = Survey { own: node.identity().node, end: node.end(), is_complete, has_lost_writes, members };
     // The credentials are read once: they may come from a pipe.
     let options = connect::survey_options(cluster)?;
     let others = check_others(cluster, &options, &survey).await?;
     // Without --yes, the operator reads the warning before confirming.
-    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node, url)?;
+    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node)?;
     if !cluster.json {
         out::line(survey.table(&others))?;
         out::line(survey.explain(&others))?;

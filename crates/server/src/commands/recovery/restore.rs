@@ -129,7 +129,7 @@ fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&St
 
 /// Describes a restored custom state machine, which only its application can start.
 fn custom_summary(restored: &RestoredGroup, storage: &StorageUrl) -> Summary {
-    let RestoredGroup { machine, index, .. } = restored;
+    let RestoredGroup { machine, data_index: index, .. } = restored;
     let cluster = id(restored.cluster.0);
     let node = id(restored.node.0);
     let text = format!(

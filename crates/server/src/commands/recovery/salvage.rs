@@ -20,7 +20,6 @@ use serde_json::{Map, Value as Json, json};
 use super::{
     LossArgs, Summary,
     backup::{check, check_replaceable},
-    lost_writes,
 };
 use crate::{
     commands::output::{Output, part_of},
@@ -56,7 +55,7 @@ pub(super) fn salvage(cluster: &ClusterArgs, file: &Path, places: &[String], los
     let directories = places.iter().map(|place| directory(place)).collect::<Outcome<Vec<_>>>()?;
     let salvage = Salvage::open(&directories).map_err(failure)?;
     let mut doubts = salvage.doubts.clone();
-    if directories.iter().all(|directory| directory.join(lost_writes::FILE).exists()) {
+    if directories.iter().all(|directory| directory.join(coracle::internal::lost_writes::FILE).exists()) {
         doubts.push("the node has recorded that it lost acknowledged writes".to_owned());
     }
     if salvage.has_other_groups {

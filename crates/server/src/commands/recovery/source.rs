@@ -60,7 +60,7 @@ impl Source {
             _ => salvage::suggest(error.into(), directory),
         })?;
         warn_of_other_groups(&node);
-        let mut node = loss.check(node, url)?;
+        let mut node = loss.check(node)?;
         if node.membership().is_some_and(|it| it.is_joint() || it.voters().any(|id| id != node.identity().node)) {
             let (_, end) = node.end();
             out::message(format_args!("warning: {name} ends at entry {end}; other members may have later writes"));
