@@ -113,6 +113,9 @@ impl Node {
         if let Some(feed) = &comparisons {
             node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
         }
+        if !matches!(changes, MachineChanges::Custom) {
+            node.runtime().spawn(crate::reply_expiry::run(node.downgrade()));
+        }
         match changes {
             MachineChanges::KeyValue(feeds) => {
                 if space.directory.is_some() {

@@ -34,9 +34,9 @@ pub enum ClusterFormat {
     /// edits of packed collections, permission checks for renamed collections, and a limit on the ranking members in a
     /// reply.
     V0_1_4 = 19,
-    /// Adds [dated time entries](crate::Entry::dated_time). In the key-value store, TTLs count outages and may exceed
-    /// ten years, and keyspace events are disabled by default. This format is a draft, whose number changes whenever
-    /// its contents do.
+    /// Adds [dated time entries](crate::Entry::dated_time), and the expiry of idle sessions' replies. In the key-value
+    /// store, TTLs count outages and may exceed ten years, and keyspace events are disabled by default. This format is
+    /// a draft, whose number changes whenever its contents do.
     V0_2_0 = 21,
 }
 

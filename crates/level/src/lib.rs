@@ -76,8 +76,9 @@ pub mod internal {
     pub mod probes;
 
     pub use coracle_kv::internal::*;
-    pub use coracle_tables::comparison::{
-        COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest,
+    pub use coracle_tables::{
+        comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest},
+        session::ReplyExpiry,
     };
 
     pub use crate::machine::{

@@ -3,6 +3,7 @@
 mod external;
 mod initial;
 mod releases;
+mod replies;
 mod states;
 mod time;
 

@@ -105,6 +105,10 @@ impl Estimate<'_> {
         if command::is_user_command(data) || coracle_tables::comparison::is_comparison(data) {
             return None;
         }
+        // An expiry visits every session.
+        if coracle_tables::session::ReplyExpiry::decode(data).is_some() {
+            return None;
+        }
         self.charge(1 + data.len() / REQUEST_BYTES)?;
         if !command::is_update(data) {
             self.may_have_deleted = true;

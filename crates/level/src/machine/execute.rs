@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use coracle_core::ClusterFormat::{V0_1_2, V0_1_3};
 use coracle_storage::Result;
+use coracle_tables::session::ReplyExpiry;
 
 use super::{
     LevelMachine,
@@ -30,6 +31,9 @@ impl LevelMachine {
     pub(super) fn execute(&mut self, index: u64, entry: &Bytes) -> Result<Bytes> {
         self.meter.start(self.format >= V0_1_3);
         self.end_outage();
+        if let Some(expiry) = ReplyExpiry::decode(entry).filter(|_| self.format >= ReplyExpiry::FORMAT) {
+            return Ok(self.sessions.expire_replies(expiry, &mut self.batch));
+        }
         if let Some(reply) = self.execute_comparison(index, entry)? {
             return Ok(reply);
         }

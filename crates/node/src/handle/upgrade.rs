@@ -20,7 +20,14 @@ const FEATURES: [(ClusterFormat, &[&str]); 5] = [
             "the key-value store beside a typed state machine",
         ],
     ),
-    (ClusterFormat::V0_2_0, &["TTLs that count outages", "TTLs above ten years outside the Redis port"]),
+    (
+        ClusterFormat::V0_2_0,
+        &[
+            "TTLs that count outages",
+            "TTLs above ten years outside the Redis port",
+            "expiry of idle clients' cached replies",
+        ],
+    ),
 ];
 
 /// A node's view of its cluster's upgrade. Returned by [`Node::upgrade_status`].

@@ -1,5 +1,6 @@
 //! Client sessions, which make a retried write take effect once.
 
+mod expiry;
 #[doc(hidden)]
 pub mod owners;
 #[doc(hidden)]
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use self::{
+    expiry::ReplyExpiry,
     standalone::SessionTable,
     table::{Admission, Rejection, Sessions},
 };

@@ -46,7 +46,7 @@ impl Ledger {
             }
             Some(Query::Dump) => return Asked::Dump,
             Some(Query::Snapshot) => return Asked::Snapshot,
-            None => Response::Undecodable.encode(),
+            None => self.sessions.preview_expiry(query).unwrap_or_else(|| Response::Undecodable.encode()),
         })
     }
 

@@ -37,6 +37,19 @@ async fn c17_idle_groups_are_silent_until_a_request_wakes_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn c17_expiring_replies_wakes_a_group_only_once() {
+    let processes = Processes::open(3).await;
+    processes.create_with([1], |_, builder| builder.verify_interval(None)).await;
+    within(5 * SECOND, "it hibernates although it keeps a reply", || processes.is_hibernating()).await;
+    let written = processes.node(0, 1).raft_status().last_index;
+    sleep(3600 * SECOND).await;
+    assert!(processes.node(0, 1).raft_status().last_index > written && processes.is_hibernating());
+    let before = messages(&processes);
+    sleep(1800 * SECOND).await;
+    assert_eq!(messages(&processes), before);
+}
+
+#[tokio::test(start_paused = true)]
 async fn c17_a_dead_leader_is_replaced_without_a_request_and_catches_up_later() {
     let mut processes = hibernating(10).await;
     let dead = processes.leader(1).unwrap();
