@@ -81,6 +81,7 @@ pub mod internal {
     pub mod probes;
 
     pub use coracle_storage::{internal::simulator, simulation};
+    pub use coracle_tables::session::SESSION_PENDING;
 
     pub use crate::api::{
         Backoff, RankedScan, index_range,
@@ -88,5 +89,5 @@ pub mod internal {
         needs_later_format,
         resume::{PageMemory, read_revisions, resuming_watch, resuming_watch_with},
     };
-    pub use crate::db::{AttemptError, Failure, SessionHost, SessionPool, retry};
+    pub use crate::db::{AttemptError, Failure, SessionHost, SessionPool, retry, unless_timed_out};
 }

@@ -78,6 +78,10 @@ pub enum TypedError {
     /// A remote client has no valid credentials, or its user may not send this request.
     #[error("{0}")]
     Denied(String),
+    /// A remote client's nodes now belong to another cluster, as after a restore or recovery, and no node of its own
+    /// cluster responds. Acknowledged commands may be lost. Connect a new client to use the new cluster.
+    #[error("the cluster has changed: {0}; connect a new client")]
+    ClusterChanged(String),
 }
 
 impl TypedError {

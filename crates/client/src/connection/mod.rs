@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_pin;
 mod compat;
+mod contact;
 pub(crate) mod failure;
 mod pipeline;
 mod unary;
@@ -24,6 +25,7 @@ use tonic::{Status, service::interceptor::InterceptedService, transport::Channel
 use self::{
     cluster_pin::ClusterPin,
     compat::Rejection,
+    contact::Contact,
     failure::{AttemptResult, Failure, RpcResult, is_unsupported},
     pipeline::{ANSWERS_BYTES_MAX, Pipeline},
     watch_connections::{WatchConnections, WatchStream},
@@ -56,6 +58,7 @@ pub(crate) struct Endpoint {
     pub(crate) address: String,
     /// The node ID that was last reported at this address, or 0.
     pub(crate) node_id: AtomicU64,
+    pub(crate) contact: Contact,
     channel: ClusterChannel,
     pipeline: Pipeline<KeyValueStoreClient<ClusterChannel>>,
     #[cfg(feature = "typed")]
@@ -105,6 +108,7 @@ impl Endpoint {
         Ok(Endpoint {
             address,
             node_id: AtomicU64::new(0),
+            contact: Contact::default(),
             pipeline: Pipeline::new(calls.max_encoding_message_size(max), max, rejection.clone()),
             #[cfg(feature = "typed")]
             typed_pipeline: Pipeline::new(

@@ -253,7 +253,9 @@ pub(crate) async fn status(endpoint: &Endpoint, timeout: Duration) -> RpcResult<
     let late = |_| Err(Status::deadline_exceeded(format!("no response within {} ms", timeout.as_millis())));
     let mut cluster = endpoint.cluster();
     let response = time::timeout(timeout, cluster.status(StatusRequest {})).await.unwrap_or_else(late);
-    let status = response?.into_inner();
+    let response = response.map(tonic::Response::into_inner);
+    endpoint.contact.note_status(&response);
+    let status = response?;
     endpoint.node_id.store(status.node_id, Ordering::Relaxed);
     Ok(status)
 }

@@ -1,5 +1,6 @@
 //! Calls an application's typed state machine from a process outside its cluster.
 
+mod replaced;
 mod wire;
 
 use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
@@ -8,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_kv::{
     Error, HandleOptions,
-    internal::{SessionHost, SessionPool, retry},
+    internal::{SESSION_PENDING, SessionHost, SessionPool, retry},
     store::{IdempotencyKey, SessionId},
 };
 use coracle_typed::internal::Encoding;
@@ -42,7 +43,9 @@ const REFUSALS_PER_NODE_MAX: usize = 3;
 /// cheap, and clones share their sessions, so keep one handle per process.
 ///
 /// The nodes must serve the state machine with `Server::builder().typed::<M>()`. Here, `M` can be that type, or any
-/// [`Protocol`] with the same messages and versions.
+/// [`Protocol`] with the same messages and versions, also from an earlier release.
+///
+/// A handle stays with its client's cluster. After a restore or recovery, it fails with [`TypedError::ClusterChanged`].
 ///
 /// ```no_run
 /// use coracle_client::{Client, ClientOptions, typed::{Protocol, RemoteHandle}};
@@ -118,7 +121,8 @@ impl<M: Protocol> RemoteHandle<M> {
         let encoded = Encoding::Lossless.encode_checked(&command);
         async move {
             let command = encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))?;
-            let reply = self.machine.propose(version, command.into(), &self.options).await.map_err(convert)?;
+            let reply =
+                self.machine.explain(self.machine.propose(version, command.into(), &self.options).await).await?;
             Encoding::Lossless.decode(&outcome_from_wire(reply)?).map_err(TypedError::Reply)
         }
     }
@@ -133,20 +137,20 @@ impl<M: Protocol> RemoteHandle<M> {
         let encoded = Encoding::Lossless.encode(&query, &mut payload);
         async move {
             encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
-            let response =
-                self.machine.query(payload.into(), self.consistency, &self.options).await.map_err(convert)?;
+            let response = self.machine.query(payload.into(), self.consistency, &self.options).await;
+            let response = self.machine.explain(response).await?;
             let decoded = Encoding::Lossless.decode::<(u64, M::Answer)>(&outcome_from_wire(response)?);
             Ok(decoded.map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}")))?.1)
         }
     }
 
     /// Lets the replicas discard the replies that they keep for retries. Call it before the process exits; otherwise,
-    /// they stay until newer sessions evict this handle's.
+    /// they stay for up to an hour.
     ///
     /// # Errors
     /// Fails if the cluster is unavailable.
     pub async fn close(self) -> Result<(), TypedError> {
-        self.machine.sessions.acknowledge(&*self.machine, &self.options).await.map_err(convert)
+        self.machine.explain(self.machine.sessions.acknowledge(&*self.machine, &self.options).await).await
     }
 }
 
@@ -160,7 +164,7 @@ impl Machine {
                 version,
                 command: command.clone(),
             });
-            async move { self.call(RequestKind::Idempotent, Target::Leader, |node| send(node, &request)).await }
+            async move { self.call(RequestKind::Idempotent, Target::Leader, |node| send_command(node, key, &request)).await }
         };
         self.sessions.send(self, options, attempt).await
     }
@@ -181,6 +185,20 @@ impl Machine {
         retry(options, || self.call(RequestKind::Read, target.clone(), |node| send(node, &request))).await
     }
 
+    /// Converts the result with which the retries have ended, and checks whether an outage is a change of cluster.
+    async fn explain<T>(&self, result: Result<T, Error>) -> Result<T, TypedError> {
+        let error = match result {
+            Ok(value) => return Ok(value),
+            Err(error) => convert(error),
+        };
+        if error.is_retryable()
+            && let Some(change) = Box::pin(replaced::describe_change(&self.client.inner)).await
+        {
+            return Err(TypedError::ClusterChanged(change));
+        }
+        Err(error)
+    }
+
     fn check_size(&self, request: &[u8]) -> Result<(), Error> {
         let max = self.client.inner.options.message_bytes_max.saturating_sub(ENVELOPE_BYTES) as u64;
         let got = request.len() as u64;
@@ -199,8 +217,14 @@ impl Machine {
         let send = &send;
         let attempt = |node: Arc<Endpoint>| {
             async move {
+                replaced::check_node(inner, &node)?;
                 let why = match send(node.clone()).await {
                     Err(Failure::Error(Error::Unsupported(why))) => why,
+                    // A node in another cluster responds like this too, and only its status tells.
+                    result @ Err(Failure::Error(Error::Unavailable(_))) => {
+                        node.contact.request_check();
+                        return result;
+                    }
                     result => return result,
                 };
                 let mut refusals = refusals.lock();
@@ -214,6 +238,22 @@ impl Machine {
         };
         inner.call(kind, target, attempt).await
     }
+}
+
+/// Makes one attempt at a command. A node that is busy has no room for the reply in the session, and repeating the same
+/// floor would not free any, so the command returns to its session's queue.
+async fn send_command(
+    node: Arc<Endpoint>,
+    key: IdempotencyKey,
+    request: &typed_call::Request,
+) -> AttemptResult<pb::TypedResponse> {
+    let got = key.sequence - key.floor;
+    send(node, request).await.map_err(|failure| match failure {
+        Failure::Error(Error::Busy { .. }) if got > 1 => {
+            Error::LimitExceeded { limit: SESSION_PENDING.to_owned(), max: got - 1, got }.into()
+        }
+        failure => failure,
+    })
 }
 
 /// Makes one attempt at a command or query, on the node's shared stream if possible.

@@ -2,6 +2,7 @@
 
 use std::{
     net::TcpListener,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -9,7 +10,8 @@ use crate::common::{Mode, Node, follower, leader, put, unused_address};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, ConnectError, pb};
 use coracle_level::{
-    Error, ReadAt, Revision,
+    Error, HandleOptions, Level, ReadAt, Revision,
+    handle::Sessions,
     store::{IdempotencyKey, Kv, SessionId},
     wire::{Op, Txn},
 };
@@ -131,6 +133,31 @@ async fn commit_without_a_session_is_retried_after_a_not_leader_error() {
     let client = Client::connect_lazy([first.address(), second.address()], options()).unwrap();
     client.commit(txn(), None).await.unwrap();
     assert_eq!((first.commits(), second.commits()), (1, 1));
+}
+
+#[tokio::test]
+async fn c21_write_is_unknown_at_the_handles_deadline_only_if_it_was_sent() {
+    let mut node = Node::start();
+    let options = ClientOptions::default().with_deadline(Duration::from_secs(60));
+    let client = Client::connect([node.address()], options).await.unwrap();
+    let sessions = Sessions::new(Arc::new(client));
+    let db = |deadline| Level::with_sessions(&sessions, HandleOptions { deadline, ..HandleOptions::default() });
+    db(Duration::from_secs(60)).put("k", "v").await.unwrap();
+    let db = db(Duration::from_millis(300));
+    node.set(Mode::Hang);
+    let sent = db.put("k", "v").await;
+    assert!(matches!(sent, Err(Error::Unknown(_))), "{sent:?}");
+
+    node.kill();
+    let is_refused = async || db.get("k").await.is_err_and(|error| error.to_string().contains("refused"));
+    until_async("connections are refused", is_refused).await;
+    let unsent = db.put("k", "v").await;
+    assert!(matches!(unsent, Err(Error::Unavailable(_))), "{unsent:?}");
+
+    // The connection never becomes usable, like one to a host that drops all packets.
+    let _listener = TcpListener::bind(node.address).unwrap();
+    let unsent = db.put("k", "v").await;
+    assert!(matches!(unsent, Err(Error::Unavailable(_))), "{unsent:?}");
 }
 
 #[tokio::test]

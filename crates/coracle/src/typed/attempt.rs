@@ -13,7 +13,7 @@ use coracle_typed::wire::Response;
 use super::TypedError;
 
 /// Backoff before retrying a command whose session was full: about the time to commit the earlier commands.
-const RETRY_AFTER: Duration = Duration::from_millis(20);
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(20);
 pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum and cluster format 15; upgrade or remove members that run 0.1.2 or are lost";
 
 /// The error that the caller receives unless a retry succeeds.
@@ -81,7 +81,9 @@ pub(super) fn check_session(session: SessionId, response: &[u8]) -> Result<(), F
             let error = TypedError::Unknown(format!("session {session} has expired"));
             Err(FailedAttempt { error, failure: Failure::SessionExpired })
         }
-        Some(Response::SessionFull) => Err(FailedAttempt::busy(RETRY_AFTER)),
+        Some(Response::SessionFull) => {
+            Err(FailedAttempt { failure: Failure::SessionFull, ..FailedAttempt::busy(RETRY_AFTER) })
+        }
         Some(Response::Unconfirmed) => Err(FailedAttempt::unknown(UNCONFIRMED.to_owned())),
         _ => Ok(()),
     }

@@ -41,7 +41,7 @@ pub use self::{
     ordered::OrderedWriter,
     pinned::Pinned,
     projection::{Keys, Projection, Values},
-    retry::{HandleOptions, retry},
+    retry::{HandleOptions, retry, unless_timed_out},
     scan::Scan,
     session::Sessions,
     session_pool::{SessionHost, SessionPool},

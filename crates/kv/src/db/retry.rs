@@ -1,7 +1,13 @@
 //! Retries with backoff, up to a deadline.
 
-use std::{future::Future, time::Duration};
+use std::{
+    future::{Future, poll_fn},
+    pin::pin,
+    task::Poll,
+    time::Duration,
+};
 
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::failure::{AttemptError, Failure};
@@ -35,6 +41,20 @@ impl Default for HandleOptions {
     }
 }
 
+tokio::task_local! {
+    /// Set while a request is polled for the last time, after its operation's deadline.
+    static TIMED_OUT: ();
+}
+
+/// Waits for `future`, unless the operation that polls it times out first.
+///
+/// A store that retries on its own uses this while it has nothing in flight. It can then fail with what it knows, where
+/// a plain timeout would leave the outcome unknown.
+pub async fn unless_timed_out<T>(future: impl Future<Output = T>) -> Option<T> {
+    let mut future = pin!(future);
+    poll_fn(|cx| if TIMED_OUT.try_get().is_ok() { Poll::Ready(None) } else { future.as_mut().poll(cx).map(Some) }).await
+}
+
 /// Retry state for one operation.
 pub(super) struct Attempts {
     pub(super) deadline: Instant,
@@ -55,9 +75,13 @@ impl Attempts {
         Attempts { deadline, backoff: Backoff::new(options.backoff_min, options.backoff_max), previous: None }
     }
 
-    /// Waits for the response to one request. Returns `Unknown` if there is none by the deadline.
+    /// Waits for the response to one request. Returns `Unknown` if it is still in flight at the deadline.
     pub(super) async fn call<T, E: AttemptError>(&self, request: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        timeout_at(self.deadline, request).await.unwrap_or_else(|_| {
+        let mut request = pin!(request);
+        if let Ok(result) = timeout_at(self.deadline, &mut request).await {
+            return result;
+        }
+        TIMED_OUT.sync_scope((), || request.now_or_never()).unwrap_or_else(|| {
             let previous = self.previous.as_ref().map(|error| format!("; the previous attempt failed: {error}"));
             Err(E::unknown(format!("request timed out{}", previous.unwrap_or_default())))
         })

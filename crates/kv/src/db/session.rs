@@ -89,11 +89,7 @@ impl Shared {
         if !write.wait_for_floor(attempts.deadline).await {
             return Err(Error::Unavailable("an earlier write may still be applied".to_owned()));
         }
-        match self.pool.check(&KvHost(&*self.kv), &write.session, attempts).await {
-            // Other writes have filled the reply cache, but the floor was still raised.
-            Err(error) if error.is_session_full() => Ok(()),
-            result => result,
-        }
+        self.pool.check(&KvHost(&*self.kv), &write.session, attempts).await
     }
 }
 

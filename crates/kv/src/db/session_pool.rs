@@ -28,8 +28,14 @@ const SESSIONS_MAX: usize = 8;
 /// A session that has been idle this long is checked before the next write, because replicas may have evicted it.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Delay before retrying a write whose session had no room for the reply.
-const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
+/// Number of completed writes that widen a narrowed window by one.
+const WRITES_PER_STEP: u64 = 4;
+
+/// Time without progress after which a queued write is sent anyway, because the oldest write may never complete.
+const STALL: Duration = Duration::from_secs(1);
+
+/// Delay to suggest for a write that has timed out in a queue.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// A local or remote state machine that keeps sessions. Each call makes one attempt, which may fail with `E`.
 #[async_trait]
@@ -46,6 +52,9 @@ pub trait SessionHost<E>: Sync {
 /// Each write gets a sequence number in its session, which stays pending until the write completes. The floor is one
 /// below the lowest pending number. Every attempt carries the current floor. Replicas deduplicate writes above the
 /// floor, in any arrival order, and discard cached responses up to it.
+///
+/// Replicas also limit the bytes that a session caches, and a reply's size is not known in advance. A session that they
+/// find full therefore narrows its window, and further writes queue in order until the floor approaches them.
 #[derive(Default)]
 pub struct SessionPool {
     /// Open sessions. A write uses the first session with room, so that stalled writes block as few as possible.
@@ -89,7 +98,12 @@ impl SessionPool {
         };
         let mut may_have_committed = false;
         loop {
-            let key = write.idempotency_key();
+            let key = match write.key_if_due() {
+                Some(key) => key,
+                None if Box::pin(write.wait_until_due(attempts.deadline)).await => write.idempotency_key(),
+                None if may_have_committed => return Err(unknown_after(&E::busy(RETRY_AFTER))),
+                None => return Err(E::busy(RETRY_AFTER)),
+            };
             probes::WRITE_NUMBERED.widen();
             let error = match attempts.call(pin!(attempt(key))).await {
                 Ok(response) => {
@@ -99,7 +113,8 @@ impl SessionPool {
                 // Cached replies are discarded only once all earlier writes have completed, so waiting helps every
                 // write but the oldest.
                 Err(error) if error.failure() == Failure::SessionFull && key.floor + 1 < key.sequence => {
-                    E::busy(FULL_SESSION_PAUSE)
+                    write.session.narrow_window(key.sequence - key.floor);
+                    continue;
                 }
                 Err(error) => error,
             };
@@ -165,7 +180,7 @@ impl SessionPool {
         count: u64,
         attempts: &mut Attempts,
     ) -> Result<SequencedWrite, E> {
-        let busy = |_| E::busy(Duration::from_millis(100));
+        let busy = |_| E::busy(RETRY_AFTER);
         loop {
             if let Some(write) = self.try_begin(count, Instant::now()) {
                 return Ok(write);
@@ -204,6 +219,10 @@ impl SessionPool {
         match attempts.retry(|| host.touch(write.idempotency_key())).await {
             Ok(()) => session.sequences.lock().last_used = Instant::now(),
             Err(error) if error.failure() == Failure::SessionExpired => self.forget(&write),
+            // Other writes have filled the reply cache, but the floor was still raised.
+            Err(error) if error.failure() == Failure::SessionFull => {
+                session.sequences.lock().last_used = Instant::now()
+            }
             Err(error) => return Err(error),
         }
         Ok(())
@@ -228,12 +247,25 @@ struct Sequences {
     pending: VecDeque<bool>,
     /// Time at which the last write began, or the last check succeeded.
     last_used: Instant,
+    /// Maximum distance from the floor at which a write is sent, times [`WRITES_PER_STEP`].
+    credit: u64,
 }
 
 impl Session {
     fn new(id: SessionId, write_ended: Arc<Notify>) -> Session {
-        let sequences = Sequences { floor: 0, pending: VecDeque::new(), last_used: Instant::now() };
+        let sequences = Sequences {
+            floor: 0,
+            pending: VecDeque::new(),
+            last_used: Instant::now(),
+            credit: WINDOW * WRITES_PER_STEP,
+        };
         Session { id, sequences: Mutex::new(sequences), write_ended }
+    }
+
+    /// Records that replicas had no room for a write at this distance from the floor, which is at least 2.
+    fn narrow_window(&self, distance: u64) {
+        let mut sequences = self.sequences.lock();
+        sequences.credit = sequences.credit.min(distance / 2 * WRITES_PER_STEP);
     }
 
     /// Waits until no write is pending, or until the deadline.
@@ -287,6 +319,30 @@ impl SequencedWrite {
         IdempotencyKey { session: self.session.id, sequence: self.sequence, floor }
     }
 
+    /// Like [`SequencedWrite::idempotency_key`], unless the write is outside its session's window.
+    #[inline]
+    fn key_if_due(&self) -> Option<IdempotencyKey> {
+        let sequences = self.session.sequences.lock();
+        let key = IdempotencyKey { session: self.session.id, sequence: self.sequence, floor: sequences.floor };
+        (key.sequence - key.floor <= sequences.credit / WRITES_PER_STEP).then_some(key)
+    }
+
+    /// Waits until the write is inside the window, or the floor has stalled. Returns `false` at the deadline.
+    async fn wait_until_due(&self, deadline: Instant) -> bool {
+        loop {
+            let floor = self.idempotency_key().floor;
+            if self.key_if_due().is_some() {
+                return true;
+            }
+            let until = deadline.min(Instant::now() + STALL);
+            let has_risen = self.session.wait_until(|sequences| sequences.floor > floor, until).await;
+            let is_in_time = Instant::now() < deadline;
+            if !has_risen || !is_in_time {
+                return is_in_time;
+            }
+        }
+    }
+
     pub(super) fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -327,6 +383,7 @@ impl Drop for SequencedWrite {
         let mut sequences = self.session.sequences.lock();
         let place = (self.sequence - sequences.floor - 1) as usize;
         sequences.pending[place] = false;
+        sequences.credit = (sequences.credit + 1).min(WINDOW * WRITES_PER_STEP);
         if place > 0 {
             return;
         }
@@ -365,6 +422,22 @@ mod tests {
         drop(third);
         let fourth = begin(&session).unwrap();
         assert_eq!((fourth.sequence, fourth.idempotency_key().floor), (4, 3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn narrowed_window_queues_writes_until_the_floor_rises_or_stalls() {
+        let session = Arc::new(Session::new(SessionId(1), Arc::default()));
+        let [first, second, third] = [(); 3].map(|()| begin(&session).unwrap());
+        session.narrow_window(2);
+        assert!(first.key_if_due().is_some() && second.key_if_due().is_none());
+        drop(first);
+        assert!(second.key_if_due().is_some());
+        assert!(!third.wait_until_due(Instant::now() + STALL / 2).await);
+        assert!(third.wait_until_due(Instant::now() + STALL * 2).await);
+        drop((second, third));
+        (0..WINDOW * WRITES_PER_STEP).for_each(|_| drop(begin(&session)));
+        let writes: Vec<_> = (0..WINDOW).map(|_| begin(&session).unwrap()).collect();
+        assert!(writes.iter().all(|write| write.key_if_due().is_some()), "the window has recovered");
     }
 
     #[test]
