@@ -103,6 +103,7 @@ mod prepared;
 #[cfg(feature = "metrics")]
 mod recorder;
 mod recovery;
+mod reply_expiry;
 mod runtime;
 mod settings;
 mod shrink_history;

@@ -164,7 +164,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![(0, value.clone()), (0, encoded(Encoding::Legacy))];
     seeds.extend(commands.map(|command| (1, command.to_vec())));
     seeds.extend(queries.map(|query| (2, query.encode().to_vec())));
-    seeds.push((2, Cap(2).encode(&Query::Ask(&value).encode()).to_vec()));
+    seeds.push((2, Cap::new(2).encode(&Query::Ask(&value).encode()).to_vec()));
     seeds.extend([(3, fixture.snapshot.to_vec()), (4, fixture.encode())]);
     seeds.into_iter().map(|(which, bytes)| [vec![which], bytes].concat()).collect()
 }

@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+mod cap;
 mod codec;
 mod compare;
 mod context;

@@ -1,5 +1,6 @@
 //! Call routing: picks a node for each attempt, and retries until the deadline.
 
+mod contact;
 pub(crate) mod discovery;
 mod leases;
 mod members;
@@ -12,7 +13,11 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::{Error, ReadAt, Result, internal::Backoff, store::Call};
+use coracle_kv::{
+    Error, ReadAt, Result,
+    internal::{Backoff, unless_timed_out},
+    store::Call,
+};
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
@@ -234,7 +239,7 @@ impl Inner {
                     // A request for one node must wait for it, whichever node leads. So must a request that the leader
                     // may have refused.
                     let may_move = !matches!(target, Target::Node(_)) && !history.was_refused;
-                    match self.attempt(kind, may_move, deadline, &endpoint, attempt(Arc::clone(&endpoint))).await {
+                    match self.checked_attempt(kind, may_move, deadline, &endpoint, &attempt).await {
                         Ok(response) => return Ok(response),
                         Err(failure) => (endpoint, failure),
                     }
@@ -247,13 +252,20 @@ impl Inner {
             }
             let is_retryable = failure.is_retryable(kind);
             if !is_retryable || Instant::now() + pause >= deadline {
-                return Err(self.final_error(&endpoint, failure, history, is_retryable));
+                return Err(Inner::final_error(
+                    &endpoint,
+                    failure,
+                    history,
+                    is_retryable.then_some(self.options.deadline),
+                ));
             }
             tracing::debug!(endpoint = %endpoint.address, reason = %failure.reason(), "retrying a request");
             if !matches!(failure, Failure::Error(Error::Busy { .. })) {
                 self.avoid(&endpoint);
             }
-            time::sleep(pause).await;
+            if unless_timed_out(time::sleep(pause)).await.is_none() {
+                return Err(Inner::final_error(&endpoint, failure, history, Some(now.elapsed())));
+            }
         }
     }
 
@@ -324,9 +336,10 @@ impl Inner {
         nodes.is_leader && !Arc::ptr_eq(&nodes.all[nodes.preferred], endpoint)
     }
 
-    /// Returns the error for a call whose last attempt failed with `failure`. `timed_out` is set if only the deadline
+    /// Returns the error for a call whose last attempt failed with `failure`. `waited` is set if only a deadline
     /// prevented another attempt.
-    fn final_error(&self, endpoint: &Endpoint, failure: Failure, history: History, timed_out: bool) -> Error {
+    fn final_error(endpoint: &Endpoint, failure: Failure, history: History, waited: Option<Duration>) -> Error {
+        let timed_out = waited.is_some();
         let History { may_have_taken_effect, no_space, unavailable, .. } = history;
         // If all disks are full, there is no leader, and the last failure may be a mere timeout. The earlier one
         // explains more.
@@ -336,7 +349,7 @@ impl Inner {
         let text = match &failure {
             _ if timed_out => {
                 let earlier = no_space.as_ref().or(unavailable.as_ref()).map(|it| format!("; earlier error {it}"));
-                let waited = self.options.deadline.as_millis();
+                let waited = waited.unwrap_or_default().as_millis();
                 let address = &endpoint.address;
                 let reason = failure.reason();
                 format!("gave up after {waited} ms; last error from {address}: {reason}{}", earlier.unwrap_or_default())

@@ -1,6 +1,6 @@
 //! Executes remote clients' typed requests, one attempt each. A client's bytes never enter the log unchecked (C39).
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{fmt::Display, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
@@ -13,13 +13,14 @@ use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
     internal::{CHECKED_FORMAT, Encoding, reencode},
-    wire::{Cap, Command, Query, Response},
+    wire::{CapExtension, Command, Query, Response},
 };
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{
     TypedClient, TypedError,
-    attempt::{FailedAttempt, UNCONFIRMED, check_session},
+    attempt::{FailedAttempt, RETRY_AFTER, UNCONFIRMED, check_session},
     handle::{ANNOUNCEMENT_WAIT, encoded_answer, encoded_reply},
 };
 use crate::{Node, internal::probes};
@@ -31,9 +32,16 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
 type Outcome = std::result::Result<Bytes, TypedError>;
 
 /// The memory for a reply or an answer, whose size is not known in advance (C34).
-pub trait ResponseMemory: Send {
+pub trait ResponseMemory: Send + 'static {
     /// Returns the number of reserved bytes.
     fn bytes(&self) -> usize;
+
+    /// Returns an empty reservation for the same client.
+    #[must_use]
+    fn empty(&self) -> Self;
+
+    /// Grows to `bytes` if that needs no waiting, and returns whether it did. It is called on the replica's thread.
+    fn try_cover(&mut self, bytes: usize) -> bool;
 
     /// Releases the memory, and waits for at least `bytes`.
     fn reserve(&mut self, bytes: usize) -> impl Future<Output = Result<()>> + Send;
@@ -63,7 +71,10 @@ impl Author {
 /// A command as this node's own handle would have encoded it.
 #[derive(Debug)]
 pub struct CheckedCommand {
+    /// The version in the client's release, which defines what the command means.
     version: u32,
+    /// The version in this release, which a replica needs in order to decode `payload`.
+    own_version: u32,
     payload: Vec<u8>,
 }
 
@@ -71,17 +82,17 @@ impl CheckedCommand {
     /// Decodes a client's command.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if the command would not have the same meaning in this release as in the client's.
+    /// [`Error::Unsupported`] if the client's release is newer, and the command may mean something else there.
     pub fn new<P: Protocol>(command: &[u8], claimed_version: u32) -> Result<(P::Command, CheckedCommand)> {
         let (command, payload) = reencode::<P::Command>(command).map_err(|why| undecodable("command", &why))?;
-        let version =
+        let own_version =
             if probes::CLAIMED_VERSION_TRUSTED.is_on() { claimed_version } else { P::required_version(&command) };
-        if version != claimed_version {
+        if !(own_version.min(1)..=own_version).contains(&claimed_version) {
             return Err(Error::Unsupported(format!(
-                "the command has version {claimed_version} in the client, but {version} on this node; implement command_version, so that unchanged commands keep their version"
+                "the command has version {claimed_version} in the client, but {own_version} on this node; upgrade the nodes before their clients"
             )));
         }
-        Ok((command, CheckedCommand { version, payload }))
+        Ok((command, CheckedCommand { version: claimed_version, own_version, payload }))
     }
 }
 
@@ -139,8 +150,11 @@ impl Gateway {
         command: CheckedCommand,
         memory: &mut impl ResponseMemory,
     ) -> Result<Outcome> {
-        let CheckedCommand { version, payload } = command;
+        let CheckedCommand { version, own_version, payload } = command;
         self.prepare().await?;
+        if version < own_version && !self.0.link.has_reached(own_version) {
+            Box::pin(self.migrate_for(version, own_version)).await?;
+        }
         if !self.0.link.has_reached(version) {
             // The session would cache a rejection, although the last member may be about to announce the version.
             let mut status = self.0.link.status();
@@ -177,7 +191,24 @@ impl Gateway {
         Ok(response.and_then(|response| encoded_answer(&response).map(|answer| response.slice_ref(answer))))
     }
 
-    /// Runs a query until its response fits in `memory`.
+    /// Migrates the state to `own_version`, so that no older replica applies a command that this release has encoded.
+    ///
+    /// Until all members support that, fails with an error on which the client tries the other nodes. It is a temporary
+    /// one, because no node accepts the command while the last old member restarts.
+    async fn migrate_for(&self, version: u32, own_version: u32) -> Result<()> {
+        let (supported, node) = self.0.link.status().borrow().versions.accepted();
+        if supported < own_version {
+            return Err(Error::Unavailable(format!(
+                "the command has version {version} in the client, but {own_version} on this node, and member {node} is only known to support version {supported}; upgrade or remove it"
+            )));
+        }
+        let proposed = self.0.node().propose_unchecked(Command::Migrate(own_version).encode()).await;
+        let reply = proposed.map_err(|error| self.error(FailedAttempt::from(error).ignoring_effect()))?;
+        let migrated = encoded_reply(own_version, &reply.data).map(drop);
+        migrated.map_err(|error| Error::Unavailable(format!("cannot migrate the state: {error}")))
+    }
+
+    /// Runs a query, and repeats it only if it has to wait for the memory for its response.
     async fn read(
         &self,
         query: Query<'_>,
@@ -186,7 +217,16 @@ impl Gateway {
     ) -> Result<Outcome> {
         let query = query.encode();
         loop {
-            let response = match self.0.node().query(Cap(memory.bytes() as u64).encode(&query), consistency).await {
+            let bytes = memory.bytes() as u64;
+            let empty = memory.empty();
+            let lent = Arc::new(Mutex::new(mem::replace(memory, empty)));
+            let extension = CapExtension::new({
+                let lent = Arc::clone(&lent);
+                move |len| lent.lock().try_cover(len)
+            });
+            let reply = self.0.node().query(extension.cap(bytes).encode(&query), consistency).await;
+            mem::swap(memory, &mut *lent.lock());
+            let response = match reply {
                 Ok(reply) => reply.data,
                 Err(coracle_node::RequestError::Query(why)) => return Ok(Err(TypedError::Query(why))),
                 Err(error) => return Err(self.error(FailedAttempt::from(error).ignoring_effect())),
@@ -229,21 +269,21 @@ impl Gateway {
     fn check_session(&self, key: IdempotencyKey, response: &[u8]) -> Result<()> {
         check_session(key.session, response).map_err(|attempt| match attempt.failure() {
             Failure::SessionExpired => Error::SessionExpired(key.session),
+            Failure::SessionFull => Error::Busy { retry_after: RETRY_AFTER },
             _ => self.error(attempt),
         })
     }
 
     fn error(&self, attempt: FailedAttempt) -> Error {
-        match (attempt.failure(), self.0.error(attempt)) {
-            (Failure::Temporary(retry_after), _) if !retry_after.is_zero() => Error::Busy { retry_after },
-            (_, TypedError::Unknown(why)) => Error::Unknown(why),
-            (_, TypedError::Unavailable(why)) => Error::Unavailable(why),
-            (_, TypedError::TooLarge { max, got }) => {
+        match self.0.error(attempt) {
+            TypedError::Unknown(why) => Error::Unknown(why),
+            TypedError::Unavailable(why) => Error::Unavailable(why),
+            TypedError::TooLarge { max, got } => {
                 Error::LimitExceeded { limit: "command_bytes_max".to_owned(), max, got }
             }
             // Another node may be running.
-            (_, error @ (TypedError::Stopped | TypedError::Failed(_))) => Error::Unavailable(error.to_string()),
-            (_, error) => Error::Unsupported(error.to_string()),
+            error @ (TypedError::Stopped | TypedError::Failed(_)) => Error::Unavailable(error.to_string()),
+            error => Error::Unsupported(error.to_string()),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::{mem, time::Duration};
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_1, LogTime};
 use coracle_storage::{Queried, Result};
+use coracle_tables::session::ReplyExpiry;
 
 use super::{
     LevelMachine,
@@ -60,6 +61,9 @@ impl LevelMachine {
             // An error means that the caller has given up.
             let _ = receiver.send(self.backup());
             return Ok(Queried::Answer(Bytes::new()));
+        }
+        if let Some(expiry) = ReplyExpiry::decode(query) {
+            return Ok(Queried::Answer(self.sessions.preview_expiry(expiry)));
         }
         let (user, query) = command::split_user(query);
         let user = user.unwrap_or(UserId::PROGRAM);

@@ -12215,7 +12215,7 @@ pub struct TypedProposeRequest {
     /// Required.
     #[prost(message, optional, tag = "2")]
     pub idempotency_key: ::core::option::Option<IdempotencyKey>,
-    /// The version that the command requires. The node must compute the same one.
+    /// The version that the command requires in the client's release, which must not exceed the node's.
     #[prost(uint32, tag = "3")]
     pub version: u32,
     /// The encoded command.

@@ -165,7 +165,8 @@ impl Service {
         }
     }
 
-    /// Sends requests that must fail: malformed commands, false versions, and those that lack the rights.
+    /// Sends requests that must fail: malformed commands, and those that lack the rights. A false version must fail
+    /// until all hosts are upgraded.
     fn send_faulty_requests(&self, client: &mut Client) {
         let clients = client.clients.clone();
         while client.think(3) {
@@ -173,7 +174,10 @@ impl Service {
             let (user, command) = match client.rng.u8(..if self.has_users.load(Relaxed) { 6 } else { 4 }) {
                 0 => (Some(APPLICATION), json!({ "Append": [text] })),
                 1 => (Some(APPLICATION), json!({ "Renamed": text })),
-                2 | 3 => (Some(APPLICATION), json!({ "AppendCounted": text })),
+                2 | 3 => {
+                    self.understate_version(&clients, client.any_host(), format!("{NEW}/{text}"));
+                    continue;
+                }
                 4 => (Some(STRANGER), json!({ "Append": text })),
                 _ => (None, json!({ "Append": text })),
             };
@@ -188,6 +192,21 @@ impl Service {
             }
             self.seen.lock().add_outcome(&Command::Append(text), &Err(Failure::Rejected(String::new())), 0);
             count("faulty service requests checked");
+        }
+    }
+
+    /// Sends a command of the second release with the first version, as a worker does after a bug fix.
+    fn understate_version(&self, clients: &Clients, host: Host, text: String) {
+        let journal = RemoteHandle::<Faulty>::new(connect(clients, Some(APPLICATION), Some(host)), NAME);
+        let len_before = self.seen.lock().len();
+        let reply = clients.block_on(journal.with_timeout(millis(1000)).propose(json!({ "AppendCounted": text })));
+        let reply = reply.map(Vec::from_iter).map_err(failure);
+        let command = Command::AppendCounted(text);
+        if !self.seen.lock().add_outcome(&command, &reply, len_before) {
+            violation(format_args!("{command:?} with the first version has returned {reply:?}"));
+        }
+        if let Ok(lines) = reply {
+            self.record(clients, &lines);
         }
     }
 

@@ -38,7 +38,7 @@ const RESPONSE_BYTES_DEFAULT: usize = 4 << 20;
 const ENVELOPE_BYTES: usize = 64;
 /// A request's share of the node's queue besides its bytes, which limits the number of requests too.
 const REQUEST_BYTES: usize = 1 << 10;
-/// The memory with which a query first runs.
+/// The memory with which a query starts. The replica extends it for a larger answer.
 const FIRST_ANSWER_BYTES: usize = 16 << 10;
 /// The scheduler's cost for decoding and encoding one byte of a request.
 const CHECK_COST: usize = 20;
@@ -105,6 +105,16 @@ struct Memory(Reservation);
 impl ResponseMemory for Memory {
     fn bytes(&self) -> usize {
         self.0.bytes()
+    }
+
+    fn empty(&self) -> Memory {
+        Memory(self.0.account().reservation(Purpose::Read))
+    }
+
+    fn try_cover(&mut self, bytes: usize) -> bool {
+        // The budget's rules depend on the whole response's size.
+        self.0.resize(0);
+        self.0.try_add(bytes)
     }
 
     async fn reserve(&mut self, bytes: usize) -> Result<()> {

@@ -7,6 +7,8 @@ mod grpc_port;
 mod tests;
 #[cfg(test)]
 mod typed_tests;
+#[cfg(test)]
+mod worker_tests;
 
 use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};
 

@@ -58,7 +58,7 @@ impl TypedMachine for Counter {
 }
 
 /// A client's idea of the counter: it sends any JSON value, and claims this version.
-struct Other<const VERSION: u32>;
+pub(super) struct Other<const VERSION: u32>;
 
 impl<const VERSION: u32> Protocol for Other<VERSION> {
     type Command = serde_json::Value;

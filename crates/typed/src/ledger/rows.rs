@@ -11,6 +11,7 @@
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
+//! | `e` | empty; exists from format 21 on, in which the session table's replies expire |
 //! | `z` | first and last index with undecodable data whose loss is not accepted (u64 each) |
 //! | any other key that starts with a lowercase letter | a session table row |
 //!
