@@ -22,7 +22,7 @@ impl TypedMachine for Counter {
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let peers = ["/memory/61", "/memory/62", "/memory/63"];
     let node = |at: usize| Node::builder().address(peers[at]).peers(peers).storage("memory:");
-    let start = |at| node(at).state_machine(Typed::new(Counter::default()).durable_initial_state()).build();
+    let start = |at| node(at).state_machine(Typed::new(Counter::default())).build();
     let (first, second, _third) = tokio::try_join!(start(0), start(1), start(2))?;
     assert_eq!(first.typed::<Counter>()?.propose(42).await?, 42);
     assert_eq!(second.typed::<Counter>()?.query(()).await?, 42);

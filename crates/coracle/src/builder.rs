@@ -188,7 +188,6 @@ impl Builder {
             transport_options: process.transport_options,
             machine,
             kv,
-            waits_for_replay: settings.waits_for_replay,
             new_store,
             space,
             beside,

@@ -47,6 +47,7 @@ impl Node {
             [certificate, self.quota_problem(), self.reserve_problem(), self.room_problem()].into_iter().flatten(),
         );
         diagnosis.extend(self.archive_status().into_iter().flat_map(|status| status.problems));
+        diagnosis.extend(self.initial_state_problem());
         let suspects = self.last_comparison().map(|comparison| comparison.suspects).unwrap_or_default();
         diagnosis.extend(suspects.into_iter().map(NodeId).map(|suspect| {
             let cause = format!("the state of {suspect} differs from the other replicas");

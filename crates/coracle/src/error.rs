@@ -79,7 +79,7 @@ pub enum BuildError {
     /// The node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The node stopped while it was [replaying its log](crate::Builder::wait_for_replay).
+    /// The node stopped while it was [replaying its log](crate::Builder::state_machine).
     #[error("the node stopped during startup: {0}")]
     Stopped(StopReason),
 }

@@ -24,6 +24,7 @@ use crate::{
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
     space::{Space, Volume},
+    startup::LeaderWaits,
 };
 
 /// Default idle time after which a group hibernates.
@@ -58,6 +59,7 @@ pub struct Groups {
     binds: Option<Arc<(Vec<Address>, TransportOptions)>>,
     nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
     opening: Arc<Semaphore>,
+    leader_waits: Arc<LeaderWaits>,
     volume: Arc<Volume>,
     format_hold: Option<ClusterFormat>,
 }
@@ -248,6 +250,7 @@ impl GroupsBuilder {
             binds,
             nodes: Arc::default(),
             opening: Arc::new(Semaphore::new(OPENING_MAX)),
+            leader_waits: Arc::default(),
             volume: Arc::default(),
             format_hold: process.store_options.format_hold,
         })
@@ -309,7 +312,7 @@ impl GroupBuilder {
         }
         problems.finish()?;
         let kv = settings.kv.resolve(settings.start.command_timeout);
-        let _reservation = process.groups.reserve(options.group)?;
+        let reservation = process.groups.reserve(options.group)?;
         let store = process.groups.store()?;
         let group = options.group;
         let limits = kv.limits.clone();
@@ -328,11 +331,13 @@ impl GroupBuilder {
         drop(turn);
         let transport = process.binds.as_deref().map(|(_, transport)| transport.clone()).unwrap_or_default();
         let node = process.groups.start_with(options, start, machine).await?;
+        // The group may be deleted while it replays its log.
+        drop(reservation);
         let node = Node::new(node, changes, kv, space, transport, None);
         if let Some(archiver) = settings.archiver {
             archiver.start(&node, node.downgrade());
         }
-        let node = Box::pin(node.finish_start(settings.waits_for_replay)).await?;
+        let node = Box::pin(node.finish_start(&process.leader_waits)).await?;
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);
         Ok(node)

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 
 use crate::{
     BuildError, Node, StorageUrl, TransportOptions, archive::PreparedArchiver, combined::PreparedStore,
-    machine::Machine, node::KvOptions, space::Space,
+    machine::Machine, node::KvOptions, space::Space, startup::LeaderWaits,
 };
 
 /// A node that has opened its store but is not listening yet. Returned by
@@ -28,7 +28,6 @@ pub struct PreparedNode {
     pub(crate) machine: Machine,
     pub(crate) transport_options: TransportOptions,
     pub(crate) kv: KvOptions,
-    pub(crate) waits_for_replay: bool,
     /// The storage URL, if the node has no data there yet.
     pub(crate) new_store: Option<StorageUrl>,
     pub(crate) space: Arc<Space>,
@@ -67,7 +66,6 @@ impl PreparedNode {
             transport_options,
             machine,
             kv,
-            waits_for_replay,
             new_store,
             space,
             mut beside,
@@ -90,9 +88,9 @@ impl PreparedNode {
             archiver.start(&node, node.downgrade());
         }
         if let Some(store) = beside {
-            Box::pin(store.start(&node, kv, waits_for_replay)).await?;
+            Box::pin(store.start(&node, kv)).await?;
         }
-        Box::pin(node.finish_start(waits_for_replay)).await
+        Box::pin(node.finish_start(&LeaderWaits::default())).await
     }
 }
 

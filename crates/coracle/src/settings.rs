@@ -40,7 +40,6 @@ pub(crate) struct GroupSettings {
     pub(crate) start: StartOptions,
     /// `None` leaves the lease duration in the options alone.
     pub(crate) lease_reads: Option<bool>,
-    pub(crate) waits_for_replay: bool,
     pub(crate) archiver: Option<PreparedArchiver>,
 }
 
@@ -62,7 +61,6 @@ impl Default for GroupSettings {
             kv: KvOptions::default(),
             start: StartOptions::default(),
             lease_reads: None,
-            waits_for_replay: false,
             archiver: None,
         }
     }
@@ -263,6 +261,10 @@ macro_rules! group_setters {
         /// Replicates your own state machine instead of the key-value store. Access it with
         /// [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`]
         /// is not available, unless you enable [`Builder::key_value_store`](crate::Builder::key_value_store).
+        ///
+        /// The node starts only once the state machine has applied the committed log, and fails with
+        /// [`BuildError::Stopped`](crate::BuildError::Stopped) if it cannot. This needs no quorum: after three election
+        /// timeouts without a leader, the entries that the node knows to be committed suffice.
         pub fn state_machine(mut self, machine: impl coracle_storage::StateMachine + 'static) -> Self {
             self.group.machine = Some($crate::machine::Machine::new(machine));
             self
@@ -270,22 +272,11 @@ macro_rules! group_setters {
 
         /// Names the state machine, using 1 to 128 bytes. Default: unnamed.
         ///
-        /// A node never mixes key-value and custom state machines, whether on disk or in a cluster. A name also keeps
-        /// two applications apart. The name is stored permanently, so do not put a version in it. Existing unnamed data
-        /// adopts the name.
+        /// Remote clients address the state machine by this name. It also keeps two applications apart whose types are
+        /// compatible; a node refuses other foreign data without it. The name is stored permanently, so do not put a
+        /// version in it. Existing unnamed data adopts the name.
         pub fn state_machine_name(mut self, name: impl Into<String>) -> Self {
             self.group.start.machine_name = Some(name.into());
-            self
-        }
-
-        /// Makes startup wait until the state machine has applied the committed log, and fail with
-        /// [`BuildError::Stopped`](crate::BuildError::Stopped) if it cannot. A release that cannot read its data then
-        /// never appears healthy. By default, the log is replayed in the background.
-        ///
-        /// This needs no quorum: without a leader, the node starts after three election timeouts, and has applied the
-        /// entries that it knows to be committed.
-        pub fn wait_for_replay(mut self) -> Self {
-            self.group.waits_for_replay = true;
             self
         }
 

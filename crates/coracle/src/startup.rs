@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use coracle_core::Index;
+use coracle_node::{Problem, ProblemKind, StopReason};
+use coracle_typed::wire::Command;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 
 use crate::{BuildError, Node};
 
@@ -11,38 +15,85 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of maximum election timeouts to wait for a leader. The other nodes may only start after this one.
 const LEADER_TIMEOUTS: u32 = 3;
 
+/// The time that a process's latest run of starts has waited for leaders, and when the last wait ended. Groups that
+/// start one after another share one limit, as if they had started together.
+#[derive(Default)]
+pub(crate) struct LeaderWaits(Mutex<Option<(Duration, Instant)>>);
+
+impl LeaderWaits {
+    /// Runs `wait` for the remaining part of `limit`. A pause of that length starts a new run.
+    async fn run(&self, limit: Duration, wait: impl Future<Output = ()>) {
+        let start = Instant::now();
+        let latest = self.0.lock().filter(|(_, ended)| ended.elapsed() < limit);
+        let waited = latest.map_or(Duration::ZERO, |(waited, _)| waited);
+        let _ = timeout(limit.saturating_sub(waited), wait).await;
+        *self.0.lock() = Some((waited + start.elapsed(), Instant::now()));
+    }
+}
+
 impl Node {
-    /// Replays the log if the application has asked for that, or is adopting a durable initial state.
-    pub(crate) async fn finish_start(self, waits_for_replay: bool) -> Result<Node, BuildError> {
-        let link = self.typed_link();
-        let at_risk = || {
-            let status = self.raft_status();
-            let initial = link.as_ref().map(|link| link.initial());
-            initial.filter(|initial| initial.is_at_risk(status.base_index) && status.last_index > Index(1))
-        };
-        let is_needed = || waits_for_replay || at_risk().is_some();
-        self.replay_while(is_needed).await?;
-        // The stored commit index lags, so only a leader can tell whether the last entries are committed.
-        let patience = self.election_timeout_max().saturating_mul(LEADER_TIMEOUTS);
-        if is_needed() {
-            if self.wait_for_leader(patience).await.is_some() {
-                // A lost quorum does not prevent the start.
-                let _ = self.catch_up().await;
-            }
-            self.replay_while(is_needed).await?;
+    /// Replays the log, so that a release that cannot apply it never appears healthy, and stores the initial state.
+    pub(crate) async fn finish_start(self, waits: &LeaderWaits) -> Result<Node, BuildError> {
+        // No entry can fail in the key-value store (C20), and operators need its node even while it cannot apply any.
+        if self.parts.local.is_some() {
+            return Ok(self);
         }
-        if at_risk().is_some_and(|initial| !initial.is_unused())
-            && let Err(error) = self.snapshot_for_new_members().await
-        {
-            tracing::error!(%error, "the initial state is not durable yet; do not change it");
+        match self.replay_log(waits).await {
+            Ok(()) => self.adopt_initial_state().await,
+            // The group has been deleted, or its process is shutting down.
+            Err(BuildError::Stopped(StopReason::Shutdown)) => {}
+            Err(error) => return Err(error),
         }
         Ok(self)
     }
 
+    async fn replay_log(&self, waits: &LeaderWaits) -> Result<(), BuildError> {
+        // A cluster that has just been bootstrapped has nothing to replay.
+        if self.raft_status().last_index == Index(1) {
+            return Ok(());
+        }
+        self.replay_committed().await?;
+        // The stored commit index lags, so only a leader can tell whether the last entries are committed.
+        let limit = self.election_timeout_max().saturating_mul(LEADER_TIMEOUTS);
+        let catch_up = async {
+            if self.wait_for_leader(limit).await.is_some() {
+                // A lost quorum does not prevent the start.
+                let _ = self.catch_up().await;
+            }
+        };
+        waits.run(limit, catch_up).await;
+        self.replay_committed().await
+    }
+
+    /// Makes a snapshot take the place of an initial state that the log does not store.
+    async fn adopt_initial_state(&self) {
+        // An entry that is not known to be committed may yet show that the value has changed. The node's background
+        // task takes the snapshot once it has caught up.
+        let is_declaration = |data: &[u8]| matches!(Command::decode(data), Some(Command::Declare(_)));
+        if self.lacks_initial_state()
+            && !self.has_unapplied(is_declaration).await
+            && let Err(error) = self.snapshot_for_new_members().await
+        {
+            tracing::error!(%error, "the initial state is not stored yet; do not change it");
+        }
+    }
+
+    /// Returns whether the applied entries depend on the value that the application has passed.
+    fn lacks_initial_state(&self) -> bool {
+        let initial = self.typed_link().map(|link| link.initial());
+        initial.is_some_and(|initial| !initial.is_unused() && initial.is_at_risk(self.raft_status().base_index))
+    }
+
+    pub(crate) fn initial_state_problem(&self) -> Option<Problem> {
+        let cause = "the initial state is not stored, so a release that changes it would rewrite history".to_owned();
+        let step = "Keep the value unchanged. If this lasts, fix the snapshot error in the node's log, and restart it.";
+        self.lacks_initial_state().then(|| Problem::warning(ProblemKind::InitialState, cause, step))
+    }
+
     /// Waits for the entries that are known to be committed, unless applying them depends on peers.
-    async fn replay_while(&self, is_needed: impl Fn() -> bool) -> Result<(), BuildError> {
+    async fn replay_committed(&self) -> Result<(), BuildError> {
         let committed = self.raft_status().commit_index;
-        while is_needed() {
+        loop {
             // A failure is known before the node has stopped.
             let is_too_old = self.typed_link().is_some_and(|link| link.version_failure().is_some());
             if !self.is_running() || is_too_old || self.application_failure().is_some() {

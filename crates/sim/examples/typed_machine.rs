@@ -39,8 +39,7 @@ pub(crate) fn main() {
     let options =
         Options { faults: FaultMix::Swarm, duration: std::time::Duration::from_secs(30), ..Options::default() };
     let workload = || {
-        let counter =
-            TypedWorkload::new(|| Typed::new(Counter::default()).durable_initial_state(), |rng| rng.below(100));
+        let counter = TypedWorkload::new(|| Typed::new(Counter::default()), |rng| rng.below(100));
         counter.queries(|_| ()).check(each_is_counted_once)
     };
     for seed in 1..=10 {

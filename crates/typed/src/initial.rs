@@ -1,9 +1,15 @@
-//! Tracks whether a replica's history depends on the initial state that the application passes (C20).
+//! Tracks how a group starts: whether its initial state is stored, and whether it has reached its first version (C20).
 
 use bytes::Bytes;
 use coracle_core::Index;
+use serde::{Serialize, de::DeserializeOwned};
 
-use crate::wire::Command;
+use crate::{
+    codec::encode_comparable,
+    compare::{Dump, StateCopy},
+    state_storage::INITIAL,
+    wire::Command,
+};
 
 /// Maximum size of an initial state in the log. A larger one is made durable by snapshots.
 pub(crate) const INITIAL_BYTES_MAX: usize = 1 << 20;
@@ -33,8 +39,11 @@ pub(crate) enum Origin {
 /// The status of a replica's initial state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Initial {
-    /// Whether the application has asked for a durable initial state.
-    pub is_durable: bool,
+    /// Whether the state is migrated without waiting for a command: this code's version is above 1, no entry has called
+    /// the application, and nothing shows that the group has run with version 1.
+    pub is_new: bool,
+    /// An external state never replays the log onto the application's value.
+    pub(crate) is_in_memory: bool,
     /// `None` before cluster format 19.
     pub(crate) recorded: Option<Recorded>,
     pub(crate) origin: Origin,
@@ -43,28 +52,31 @@ pub struct Initial {
 }
 
 impl Initial {
-    /// Returns whether the state is still the value that the application has passed.
+    /// Returns whether the state is still the value that the application has passed, which another node's value may yet
+    /// replace.
     pub fn is_unused(&self) -> bool {
         self.origin == Origin::Unused
     }
 
-    /// Returns whether another node's initial state may yet replace this one.
-    pub fn is_provisional(&self) -> bool {
-        self.is_durable && self.is_unused()
-    }
-
-    /// Returns whether the initial state should be durable, but a log that begins after `base` would be replayed onto
-    /// the application's value.
+    /// Returns whether a log that begins after `base` would be replayed onto the application's value.
     pub fn is_at_risk(&self, base: Index) -> bool {
-        self.is_durable && self.recorded != Some(Recorded::Stored) && base == Index::ZERO
+        self.is_in_memory && self.recorded != Some(Recorded::Stored) && base == Index::ZERO
     }
 
     /// Returns the entry that records the application's value, if one is due.
     pub(crate) fn entry(&self, value: &[u8]) -> Option<Bytes> {
         match (self.recorded?, self.origin) {
-            (_, Origin::Unused) if self.is_durable => Some(Command::Initialize(self.switched, value).encode()),
-            (Recorded::Nothing, Origin::Unused | Origin::Used) => Some(Command::Declare(value).encode()),
+            (_, Origin::Unused) => Some(Command::Initialize(self.switched, value).encode()),
+            (Recorded::Nothing, Origin::Used) => Some(Command::Declare(value).encode()),
             _ => None,
         }
     }
+}
+
+/// Returns whether `stored` loads without loss as a value that serializes like `own`, apart from the order of its maps.
+pub(crate) fn loads_as<M: Serialize + DeserializeOwned>(stored: &[u8], own: &M) -> bool {
+    let dump = |value: &M| Dump::new(Index::ZERO, StateCopy::Value(encode_comparable(value).ok()?), true).ok();
+    let stored = INITIAL.1.decode_state::<M>(stored).ok().filter(|decoded| decoded.ignored.is_none());
+    let dumps = stored.and_then(|stored| dump(&stored.value).zip(dump(own)));
+    dumps.is_some_and(|(stored, own)| stored.difference(&own).is_none())
 }

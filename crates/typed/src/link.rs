@@ -90,8 +90,6 @@ pub struct Link {
     unreported: Mutex<Vec<(Index, String)>>,
     /// The application's initial state, or `None` if it cannot go into the log. Set before the first entry is applied.
     pub(crate) initial_value: OnceLock<Option<Vec<u8>>>,
-    /// An unreported warning that this value is not the declared one.
-    pub(crate) initial_warning: Mutex<Option<String>>,
     pub(crate) version_failure: OnceLock<String>,
     pub(crate) observer: OnceLock<Observer>,
     /// Whether a test has enabled snapshot round trips, and the first fault that they found.
@@ -116,7 +114,6 @@ impl Link {
             history_changed: watch::Sender::default(),
             unreported: Mutex::default(),
             initial_value: OnceLock::new(),
-            initial_warning: Mutex::default(),
             version_failure: OnceLock::new(),
             observer: OnceLock::new(),
             is_rehearsing: AtomicBool::new(false),
@@ -185,15 +182,16 @@ impl Link {
     /// Returns the entry that `node` has to propose, if any: a skip, its version, or an early migration.
     pub fn chore(&self, node: NodeId) -> Option<Command<'static>> {
         let migrates_early = self.options.lock().migrates_early;
-        let (Status { versions, unconfirmed, .. }, supported) = (&*self.status.borrow(), self.supported);
+        let (Status { versions, unconfirmed, initial, .. }, supported) = (&*self.status.borrow(), self.supported);
         let is_checked = self.encoding() == Encoding::Lossless;
         if let Some(index) = unconfirmed.first().filter(|_| is_checked) {
             Some(Command::Skip(*index))
         } else if versions.members.get(&node).is_some_and(|recorded| *recorded != supported) {
             Some(Command::Announce(node, supported))
         } else {
-            let is_due = migrates_early && is_checked && versions.state < supported;
-            (is_due && versions.accepted().0 >= supported).then_some(Command::Migrate(supported))
+            let target = if initial.is_new { versions.accepted().0.min(supported) } else { supported };
+            let is_due = (migrates_early || initial.is_new) && is_checked && versions.state < target;
+            (is_due && versions.accepted().0 >= target).then_some(Command::Migrate(target))
         }
     }
 
@@ -214,11 +212,6 @@ impl Link {
 
     pub(crate) fn initial_value(&self) -> Option<&[u8]> {
         self.initial_value.get()?.as_deref()
-    }
-
-    /// Returns the warning about a changed initial state, once.
-    pub fn take_initial_warning(&self) -> Option<String> {
-        self.initial_warning.lock().take()
     }
 
     /// Queues a report about a skipped command. The status changes afterwards.

@@ -59,9 +59,9 @@ pub trait TypedMachine: Send + 'static {
 
     /// Converts the state from the previous version to `version`.
     ///
-    /// Every state starts at version 1, even in a new cluster. Each replica calls this once per version, just before
-    /// the first command that requires it, or [earlier](crate::Typed::migrate_early). From then on, older code can no
-    /// longer run the group.
+    /// Each replica calls this once per version from 2 on. A new cluster does so before its first command or query. An
+    /// existing one waits for the first command that requires the version, unless it
+    /// [migrates early](crate::Typed::migrate_early). From then on, older code can no longer run the group.
     fn migrate(&mut self, version: u32) {
         let _ = version;
     }

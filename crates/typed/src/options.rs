@@ -15,8 +15,6 @@ pub struct Options {
     pub migrates_early: bool,
     /// Whether any difference between replicas raises the alarm.
     pub is_exact: bool,
-    /// Whether the initial state is stored.
-    pub is_initial_durable: bool,
     /// Memory budget for recent changes, in bytes.
     pub history_bytes: usize,
 }
@@ -25,14 +23,7 @@ impl Default for Options {
     fn default() -> Options {
         let skips = BTreeSet::new();
         let accepted = Index::ZERO;
-        Options {
-            skips,
-            accepted,
-            migrates_early: false,
-            is_exact: false,
-            is_initial_durable: false,
-            history_bytes: 4 << 20,
-        }
+        Options { skips, accepted, migrates_early: false, is_exact: false, history_bytes: 4 << 20 }
     }
 }
 
@@ -41,8 +32,9 @@ impl Default for Options {
 #[macro_export]
 macro_rules! option_setters {
     () => {
-        /// Migrates the state as soon as all members support this code's `VERSION`, so that queries need not wait for
-        /// the first new command. The upgrade can then no longer be rolled back once it has reached the last member.
+        /// Migrates an existing cluster's state as soon as all members support this code's `VERSION`, so that queries
+        /// need not wait for the first new command. The upgrade can then no longer be rolled back once it has reached
+        /// the last member.
         #[must_use]
         pub fn migrate_early(self) -> Self {
             self.configure(|options| options.migrates_early = true)

@@ -197,7 +197,7 @@ fn c26_entries_and_rows_of_format_15_do_not_appear_before_it() {
 }
 
 fn starting_with(format: u32, first: &str) -> Typed<Diary<1>> {
-    let mut machine = Typed::new(Diary(vec![first.to_owned()])).durable_initial_state();
+    let mut machine = Typed::new(Diary(vec![first.to_owned()]));
     apply(&mut machine, [members_in(format, &[1, 2]), prelude()[1].clone()]).unwrap();
     machine
 }

@@ -22,8 +22,7 @@ async fn main() -> anyhow::Result<()> {
         .address(address)
         .peers(peers)
         .storage(format!("file:{directory}"))
-        .state_machine(Typed::new(Seats::default()).durable_initial_state())
-        .wait_for_replay()
+        .state_machine(Typed::new(Seats::default()))
         .build()
         .await?;
 

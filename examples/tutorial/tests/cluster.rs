@@ -8,8 +8,7 @@ use seats::{Command, HOLD_TIME, Seats};
 use tokio::time::sleep;
 
 async fn start() -> TestCluster {
-    let machine = || Typed::new(Seats::default()).durable_initial_state();
-    TestCluster::start_with(3, move |_, builder| builder.state_machine(machine())).await
+    TestCluster::start_with(3, |_, builder| builder.state_machine(Typed::new(Seats::default()))).await
 }
 
 #[tokio::test(start_paused = true)]

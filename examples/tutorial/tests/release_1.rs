@@ -6,8 +6,7 @@ use seats::{Command, Seats};
 
 #[tokio::test(start_paused = true)]
 async fn record_release_1() -> Result<()> {
-    let machine = || Typed::new(Seats::default()).durable_initial_state();
-    let cluster = TestCluster::start_with(3, move |_, builder| builder.state_machine(machine())).await;
+    let cluster = TestCluster::start_with(3, |_, builder| builder.state_machine(Typed::new(Seats::default()))).await;
     let seats = cluster.node(0).typed::<Seats>()?;
     assert_eq!(seats.propose(Command::Hold(7, "ada".into())).await?, Ok(()));
     assert_eq!(seats.propose(Command::Confirm(7, "ada".into())).await?, Ok(()));

@@ -198,7 +198,7 @@ impl PreparedStore {
     }
 
     /// Starts the group. Without data, that continues in the background until the cluster has a store for this node.
-    pub(crate) async fn start(self, main: &Node, options: KvOptions, waits_for_replay: bool) -> Result<(), BuildError> {
+    pub(crate) async fn start(self, main: &Node, options: KvOptions) -> Result<(), BuildError> {
         let PreparedStore {
             combined,
             group,
@@ -222,17 +222,15 @@ impl PreparedStore {
                     archiver.start(&store, main.clone());
                 }
                 tokio::spawn(follow::run(main, store.clone()));
-                Ok::<_, StartError>(combined.node.get_or_init(|| store).clone())
+                combined.node.get_or_init(|| store);
+                Ok::<_, StartError>(())
             }
         });
         if has_data {
             main.runtime().spawn(creation::record_existing(main.downgrade(), combined.link.clone()));
-            match started.await.unwrap_or(Err(StartError::Closed)) {
-                Ok(store) => drop(store.finish_start(waits_for_replay).await?),
-                Err(error) => {
-                    main.shutdown().await;
-                    return Err(error.into());
-                }
+            if let Err(error) = started.await.unwrap_or(Err(StartError::Closed)) {
+                main.shutdown().await;
+                return Err(error.into());
             }
         } else if is_new_node && main.upgrade_status().format_hold.is_none_or(|hold| hold >= FORMAT) {
             // The other members may not have enabled the store yet.

@@ -126,6 +126,8 @@ impl TestCluster {
         let has_switched = || cluster.nodes().iter().all(|node| node.format() >= format).then_some(());
         cluster.poll("the new cluster to switch to its format", has_switched).await;
         cluster.converge().await;
+        cluster.poll("the new cluster to store its initial state", || cluster.has_recorded_start().then_some(())).await;
+        cluster.converge().await;
         cluster
     }
 

@@ -17,6 +17,16 @@ use crate::Node;
 const ATTEMPTS_MAX: usize = 5;
 
 impl TestCluster {
+    /// Returns whether the nodes have recorded their versions and the initial state, as far as the log can hold it.
+    pub(super) fn has_recorded_start(&self) -> bool {
+        self.nodes().iter().all(|node| {
+            node.typed_link().is_none_or(|link| {
+                let is_due = link.initial_entry().is_some() && link.initial().is_at_risk(node.raft_status().base_index);
+                !is_due && link.chore(node.id()).is_none()
+            })
+        })
+    }
+
     /// Compares the running typed replicas. Returns a warning if they only differ in ways that correct replicas may.
     pub(super) async fn compare_states(&self) -> Option<String> {
         let mut dumps = self.dumps().await;
@@ -84,7 +94,7 @@ impl TestCluster {
         let applied = Index(u64::from_be_bytes(*applied));
         let log = self.log(index);
         let group = node.status().group;
-        // A durable initial state may have deleted the first entry, which holds the base's membership.
+        // Storing the initial state may have deleted the first entry, which holds the base's membership.
         let base = log.recover(group, 0).map_err(|error| error.to_string())?.base;
         let first = base.membership.filter(|_| base.index == Index(1)).map(|membership| {
             EntryBatch::new(base.index, base.term, [Entry { kind: EntryKind::Membership, data: membership.encode() }])

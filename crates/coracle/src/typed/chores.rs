@@ -2,7 +2,7 @@
 //! early migrations and the initial state.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -13,13 +13,16 @@ use coracle_typed::{
     internal::{Encoding, Link},
     wire::{Command, Query},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::internal::probes;
 
 /// Initial and maximum backoff between proposal attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Time for which a new cluster's first request waits for all members to announce their versions. A member that is down
+/// looks like one with version 1, which never announces it.
+const FIRST_VERSION_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs until the node and its state machine are dropped. It has no timer while there is nothing to do.
 pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> + use<> {
@@ -45,10 +48,6 @@ async fn attempt(node: &WeakNode, link: &Weak<Link>) -> Option<Result<(), Reques
     for (index, reason) in link.take_reports() {
         tracing::error!(node = %node.id(), %index, "skipped a committed command: {reason}");
         node.publish_event(NodeEvent::CommandSkipped { index, reason });
-    }
-    if let Some(reason) = link.take_initial_warning() {
-        tracing::warn!(node = %node.id(), "{reason}");
-        node.publish_event(NodeEvent::InitialStateChanged { reason });
     }
     node.is_running().then_some(())?;
     Some(propose(&node, &link).await)
@@ -88,31 +87,50 @@ pub(crate) async fn catch_up(node: &Node) -> Result<(), RequestError> {
     node.query(Query::Version.encode(), Consistency::Linearizable).await.map(drop)
 }
 
-/// Commits the entries that must precede this node's first command.
-pub(super) async fn prepare(node: &Node, link: &Link) -> Result<(), RequestError> {
+/// Commits the entries that must precede this node's first command, and a new cluster's first query. All attempts share
+/// `deadline`, which ends the wait for the members' versions.
+pub(super) async fn prepare(node: &Node, link: &Link, deadline: &OnceLock<Instant>) -> Result<(), RequestError> {
     catch_up(node).await?;
     // Older replicas take an unknown field for a removed one until they know of this version.
     let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
     if recorded.is_some_and(|version| version < link.supported()) {
         node.propose_unchecked(Command::Announce(node.id(), link.supported()).encode()).await?;
     }
-    match record_initial_state(node, link).await {
-        // An alarm does not take a group out of service.
-        Err(RequestError::SnapshotRefused(_)) if !link.initial().is_unused() => Ok(()),
-        recorded => recorded,
+    // A group that is in use stays in service while the background task stores its initial state.
+    if link.initial().is_unused() {
+        record_initial_state(node, link).await?;
     }
+    if link.initial().is_new && link.encoding() == Encoding::Lossless {
+        migrate_new_cluster(node, link, *deadline.get_or_init(|| Instant::now() + FIRST_VERSION_WAIT)).await?;
+    }
+    Ok(())
+}
+
+/// Raises a new cluster's state to the version that all its members support.
+async fn migrate_new_cluster(node: &Node, link: &Link, deadline: Instant) -> Result<(), RequestError> {
+    let mut status = link.status();
+    let announced = status.wait_for(|status| !status.initial.is_new || status.versions.accepted().0 > 1);
+    if timeout_at(deadline, announced).await.is_err() {
+        let (_, member) = link.status().borrow().versions.accepted();
+        tracing::warn!(node = %node.id(), %member, "the new cluster starts at version 1, because a member has announced no later one");
+    }
+    if let Some(migration @ Command::Migrate(_)) = link.chore(node.id()) {
+        node.propose_unchecked(migration.encode()).await?;
+        catch_up(node).await?;
+    }
+    Ok(())
 }
 
 fn is_initial_state_due(node: &Node, link: &Link) -> bool {
     let initial = link.initial();
     if initial.is_unused() {
         // A new cluster is about to switch its format, which saves the snapshot.
-        return initial.is_durable && link.encoding() == Encoding::Lossless;
+        return link.encoding() == Encoding::Lossless;
     }
     initial.is_at_risk(node.raft_status().base_index) || link.initial_entry().is_some()
 }
 
-/// Puts the initial state into the log. If it has to be durable and that is not possible, takes a snapshot.
+/// Puts the initial state into the log. If that is not possible, takes a snapshot.
 async fn record_initial_state(node: &Node, link: &Link) -> Result<(), RequestError> {
     if let Some(entry) = link.initial_entry() {
         match node.propose_unchecked(entry).await {

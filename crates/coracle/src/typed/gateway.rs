@@ -184,7 +184,7 @@ impl Gateway {
         consistency: Consistency,
         memory: &mut impl ResponseMemory,
     ) -> Result<Outcome> {
-        if consistency == Consistency::Linearizable && self.0.link.initial().is_provisional() {
+        if self.0.is_too_early_for(consistency) {
             self.prepare().await?;
         }
         let response = self.read(Query::Ask(&query.0), consistency, memory).await?;

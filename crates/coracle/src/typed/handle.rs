@@ -4,7 +4,7 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_level::HandleOptions;
+use coracle_level::{HandleOptions, internal::AttemptError};
 use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
@@ -122,8 +122,7 @@ impl<M: Protocol> TypedHandle<M> {
         async move {
             let (encoding, payload) = self.choose(payloads).await?;
             let link = &self.client.link;
-            // Merely declaring the initial state is not worth retries, and happens in the background.
-            if !self.client.is_prepared() && (link.supported() > 1 || link.initial().is_durable) {
+            if !self.client.is_prepared() && (link.supported() > 1 || link.initial().is_unused()) {
                 Box::pin(self.client.prepare(&self.options)).await?;
             }
             let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
@@ -188,22 +187,26 @@ impl<M: Protocol> TypedHandle<M> {
         let encoded = Encoding::Lossless.encode(&query, &mut payload);
         async move {
             encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
-            let is_early = !self.client.is_prepared() && self.client.link.initial().is_provisional();
-            let (index, answer) = if is_early && matches!(self.consistency, Consistency::Linearizable) {
-                Box::pin(self.ask_first(&payload)).await?
-            } else {
-                self.ask(Query::Ask(&payload), self.consistency).await?
-            };
+            let (index, answer) = self.ask_when_started(Query::Ask(&payload)).await?;
             Ok((Index(index), answer))
         }
     }
 
-    /// Answers a query once the group has settled on its initial state.
-    async fn ask_first(&self, payload: &[u8]) -> Result<(u64, M::Answer), TypedError> {
-        let start = Instant::now();
-        self.client.settle_encoding(&self.options).await?;
-        self.client.prepare(&self.options_since(start)).await?;
-        self.with_timeout(self.options_since(start).deadline).ask(Query::Ask(payload), self.consistency).await
+    /// Answers a query once the group has settled on its initial state and version.
+    async fn ask_when_started<T: Serialize + DeserializeOwned>(&self, query: Query<'_>) -> Result<T, TypedError> {
+        if !self.client.is_too_early_for(self.consistency) {
+            return self.ask(query, self.consistency).await;
+        }
+        // Boxing keeps every query's future small.
+        Box::pin(async {
+            let start = Instant::now();
+            // The caller's query changes nothing, whatever has happened to these entries.
+            let unavailable = |error| FailedAttempt::from(error).ignoring_effect().error;
+            self.client.settle_encoding(&self.options).await.map_err(unavailable)?;
+            self.client.prepare(&self.options_since(start)).await.map_err(unavailable)?;
+            self.with_timeout(self.options_since(start).deadline).ask(query, self.consistency).await
+        })
+        .await
     }
 
     /// Returns the highest command version that the cluster accepts. It rises when the last member has been upgraded.
@@ -212,7 +215,7 @@ impl<M: Protocol> TypedHandle<M> {
     /// # Errors
     /// See [`query`](TypedHandle::query).
     pub async fn cluster_version(&self) -> Result<u32, TypedError> {
-        self.ask(Query::Version, self.consistency).await
+        self.ask_when_started(Query::Version).await
     }
 
     pub(super) async fn ask<T: Serialize + DeserializeOwned>(

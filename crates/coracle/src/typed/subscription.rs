@@ -56,11 +56,8 @@ impl<M: Protocol> TypedHandle<M> {
     /// A subscription does not prevent log compaction: a consumer that falls too far behind receives
     /// [`TypedError::Compacted`].
     pub fn subscribe(&self, from: Index) -> TypedSubscription<M> {
-        // The first entry is never a command, and a durable initial state may have deleted only that one.
-        let node = self.client.node();
-        let from = if node.raft_status().base_index <= Index(1) { from.max(Index(2)) } else { from };
         let handle = self.clone();
-        let batches = node.subscribe(from).ready_chunks(BATCH_MAX);
+        let batches = self.client.node().subscribe(from).ready_chunks(BATCH_MAX);
         let commands = batches.then(move |batch| handle.clone().effective(batch)).flat_map(stream::iter);
         TypedSubscription { commands: Some(Box::pin(commands)), machine: std::marker::PhantomData }
     }

@@ -2,6 +2,7 @@
 
 mod external;
 mod initial;
+mod new_cluster;
 mod releases;
 mod replies;
 mod states;

@@ -211,7 +211,6 @@ fn observation(event: &NodeEvent) -> Observation {
         | NodeEvent::SnapshotGivenUp { .. }
         | NodeEvent::StateFailing(_)
         | NodeEvent::StateRefused { .. }
-        | NodeEvent::InitialStateChanged { .. }
         | NodeEvent::Replica(
             Event::ChangeCalledOff(_)
             | Event::CatchUpAbandoned { .. }

@@ -81,7 +81,8 @@ impl Node {
     /// # }
     /// ```
     pub fn subscribe(&self, from: Index) -> Subscription {
-        let next = from.max(Index(1));
+        // The first entry is never a command, and storing the initial state may have deleted only that one.
+        let next = from.max(Index(if self.raft_status().base_index <= Index(1) { 2 } else { 1 }));
         Subscription { next, buffered: Vec::new().into_iter(), reading: Some(self.reader(next).start()) }
     }
 

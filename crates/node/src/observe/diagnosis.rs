@@ -153,6 +153,8 @@ pub enum ProblemKind {
     OtherGroup,
     /// The leader's archive is behind, or holds another cluster's history under the same ID.
     Archive,
+    /// A typed state machine's initial state is not stored, so changing it would rewrite history.
+    InitialState,
     /// The data has reached the quota.
     Quota,
     /// The disk is down to its reserve.
@@ -197,6 +199,7 @@ impl ProblemKind {
             ProblemKind::StoreIncomplete => "store-incomplete",
             ProblemKind::OtherGroup => "other-group",
             ProblemKind::Archive => "archive",
+            ProblemKind::InitialState => "initial-state",
             ProblemKind::Quota => "quota",
             ProblemKind::DiskReserve => "disk-reserve",
             ProblemKind::SnapshotRoom => "snapshot-room",

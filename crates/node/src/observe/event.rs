@@ -62,11 +62,6 @@ pub enum NodeEvent {
     Copied,
     /// The node has stopped. This is the last event.
     Stopped(StopReason),
-    /// A typed state machine has replayed the log onto another initial state than the group has used so far.
-    InitialStateChanged {
-        /// The difference, and how to fix it.
-        reason: String,
-    },
     /// This leader has begun to replace a member that has lost its data with the empty node at its address.
     ReplacingMember {
         /// The member, which leaves once its successor has caught up.

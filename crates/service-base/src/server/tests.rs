@@ -59,6 +59,47 @@ async fn ports_answer_before_the_node_starts_and_the_node_outlives_them() {
 }
 
 #[tokio::test]
+async fn liveness_probe_is_answered_while_the_node_replays_its_log() {
+    use coracle::prelude::{ApplyContext, Typed, TypedMachine};
+    use tokio::sync::{Mutex, Notify};
+
+    static REPLAYING: Notify = Notify::const_new();
+    static GATE: Mutex<()> = Mutex::const_new(());
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Gated;
+    impl TypedMachine for Gated {
+        type Command = ();
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn apply(&mut self, (): (), _: &mut ApplyContext) {
+            while GATE.try_lock().is_err() {
+                REPLAYING.notify_one();
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
+        }
+
+        fn query(&self, (): ()) {}
+    }
+    let store = coracle::open_store(&coracle::StorageUrl::Memory).unwrap();
+    let builder = || Node::builder().address("/memory/9729").store(store.clone()).state_machine(Typed::new(Gated));
+    let node = builder().build().await.unwrap();
+    node.typed::<Gated>().unwrap().propose(()).await.unwrap();
+    node.shutdown().await;
+
+    let gate = GATE.lock().await;
+    let listeners = Server::builder().http(ANY_PORT).bind().await.unwrap();
+    let building = tokio::spawn(listeners.configure(builder()).build());
+    REPLAYING.notified().await;
+    let live = exchange(listeners.address(Port::Http), "GET /health/live HTTP/1.0\r\n\r\n").await;
+    let has_started = building.is_finished();
+    drop(gate);
+    assert!(live.starts_with("HTTP/1.0 200") && !has_started, "{live}");
+    building.await.unwrap().unwrap().shutdown().await;
+}
+
+#[tokio::test]
 async fn drained_server_answers_health_checks_while_its_node_stops() {
     let node = Node::builder().address("/memory/9719").storage("memory:").build().await.unwrap();
     let mut server = Server::builder().grpc(ANY_PORT).http(ANY_PORT).serve(&node).await.unwrap();

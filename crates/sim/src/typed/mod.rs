@@ -80,7 +80,7 @@ pub enum Completed<M: Protocol> {
 
 impl<M: Protocol> TypedWorkload<M> {
     /// Creates a workload with three clients. `open` returns a node's state machine, such as
-    /// `Typed::new(Counter::default()).durable_initial_state()`, and `commands` generates the commands.
+    /// `Typed::new(Counter::default())`, and `commands` generates the commands.
     pub fn new<S: StateMachine + 'static>(
         open: impl Fn() -> S + 'static,
         commands: impl Fn(&mut Rng) -> M::Command + 'static,
@@ -135,8 +135,7 @@ impl<M: Protocol> TypedWorkload<M> {
     /// Returns an entry that a node's own task would propose.
     fn chore(&self, rng: &mut Rng) -> Option<Bytes> {
         let entry = |(node, link): (&NodeId, &Arc<Link>)| {
-            let initial = || link.initial_entry().filter(|_| link.initial().is_durable);
-            link.chore(*node).map(|chore| chore.encode()).or_else(initial)
+            link.chore(*node).map(|chore| chore.encode()).or_else(|| link.initial_entry())
         };
         let due: Vec<_> = self.links.borrow().iter().filter_map(entry).collect();
         // A node that is down stays due, and must not hide the others.

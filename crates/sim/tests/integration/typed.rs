@@ -48,6 +48,7 @@ fn counting<S: StateMachine + 'static>(open: impl Fn() -> S + 'static) -> TypedW
     TypedWorkload::new(open, |rng| rng.below(100)).queries(|_| ()).check(example::each_is_counted_once)
 }
 
+/// The entries that store the initial state race with commands, snapshots and each other.
 #[test]
 fn c22_typed_commands_take_effect_once() {
     let report = run(20, || counting(|| Typed::new(Counter::default()))).unwrap_or_else(|failure| panic!("{failure}"));
@@ -215,12 +216,13 @@ fn c20_early_migration_happens_once_and_stops_no_node() {
     assert!(report.milestones.of("typed: state migrated") > 0);
 }
 
-/// The entries that store the initial state race with commands, snapshots and each other.
+/// Every command has version 1, so only the new cluster's own migration can raise the state's version.
 #[test]
-fn c20_storing_the_initial_state_never_undoes_a_command() {
+fn c20_new_cluster_migrates_at_most_once_and_stops_no_node() {
     require!(runs_long_tests());
-    let durable = || counting(|| Typed::new(Counter::default()).durable_initial_state());
-    run(20, durable).unwrap_or_else(|failure| panic!("{failure}"));
+    let new = || TypedWorkload::<New>::new(|| Typed::new(New::default()), |rng| NewCommand::Add(rng.below(100)));
+    let report = run(20, new).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.milestones.of("typed: state migrated") > 0);
 }
 
 /// Only some processes have the option. The simulator compares the states whenever a replica serves them.

@@ -21,6 +21,10 @@ impl Ledger {
         self.status.initial.recorded = Some(Recorded::Stored);
         self.status.initial.origin = Origin::Loaded;
         self.note(Row::Initial);
+        // The proposer has announced its version by now. An upgrade from version 1 must allow a rollback.
+        if self.status.versions.members.values().all(|version| *version == 1) {
+            self.note_established();
+        }
         Step::LoadInitial(state, reply)
     }
 
@@ -36,18 +40,30 @@ impl Ledger {
         if is_relevant { Step::CompareInitial(state, reply) } else { Step::Reply(reply) }
     }
 
-    /// Reports that the application's initial state is not the one declared at `index`. Fails if the node would make
-    /// the result permanent.
-    pub(crate) fn note_changed_initial(&self, index: Index, difference: &str) -> Result<()> {
+    /// Returns the error for an application whose initial state is not the one declared at `index`.
+    pub(crate) fn changed_initial(&self, index: Index, difference: &str) -> StorageError {
         let name = self.link.type_name();
-        let what = format!(
-            "the initial state of {name} has changed ({difference}), so replaying the log may rewrite its history; start each node once with the old value and durable_initial_state(), or keep the new value with accept_undecodable_up_to(Index({index}))"
-        );
-        if self.options.is_initial_durable {
-            return Err(StorageError::Application(what));
+        StorageError::Application(format!(
+            "the initial state of {name} has changed ({difference}), so replaying the log may rewrite its history; nothing is lost: start each node once with the value that it ran with last, which is then stored; if that is this value, restart with accept_undecodable_up_to(Index({index}))"
+        ))
+    }
+
+    /// Records that an entry has called the application.
+    #[inline(always)]
+    pub(super) fn note_used(&mut self) {
+        if self.status.initial.is_unused() {
+            self.status.initial.origin = Origin::Used;
         }
-        *self.link.initial_warning.lock() = Some(what);
-        Ok(())
+        if self.status.initial.is_new {
+            self.note_established();
+        }
+    }
+
+    /// Records that from now on, a migration waits for the first command that needs it.
+    #[cold]
+    fn note_established(&mut self) {
+        self.status.initial.is_new = false;
+        self.note(Row::New);
     }
 
     /// Returns whether a member has announced a higher version than this code's.

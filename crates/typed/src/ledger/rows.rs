@@ -13,6 +13,7 @@
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
 //! | `e` | empty; exists from format 21 on, in which the session table's replies expire |
 //! | `z` | first and last index with undecodable data whose loss is not accepted (u64 each) |
+//! | `zn` | the index in `F`, while a new group awaits its first migration; ignored if they differ (u64) |
 //! | any other key that starts with a lowercase letter | a session table row |
 //!
 //! `z` and unconfirmed `S` rows are local, and excluded from snapshots. Version 0.1.2 ignores `z`, and refuses a state
@@ -50,6 +51,7 @@ pub(super) enum Row {
     Skip(Index),
     Versions,
     Held,
+    New,
 }
 
 impl Row {
@@ -66,6 +68,7 @@ impl Row {
             Row::Skip(index) => numbered(b'S', index.0),
             Row::Versions => "V".into(),
             Row::Held => "z".into(),
+            Row::New => "zn".into(),
         }
     }
 }
@@ -82,6 +85,8 @@ impl Ledger {
             let place = || format!("the record \"{}\"", key[..key.len().min(64)].escape_ascii());
             ledger.load_row(key, value).ok_or_else(|| StorageError::damaged(place(), "it cannot be decoded"))?;
         }
+        // An older release leaves the row behind when it applies a command.
+        ledger.status.initial.is_new &= rows.is_empty() || rows.get(&Row::New.key()) == ledger.value(Row::New).as_ref();
         check_version("the state", ledger.version(), ledger.link.supported())?;
         ledger.sessions = SessionTable::load(rows, tracks_changes)?;
         ledger.release_accepted();
@@ -139,6 +144,7 @@ impl Ledger {
                 value.into()
             }
             Row::Held => self.status.held.map(|(first, last)| numbers(&[first.0, last.0]))?,
+            Row::New => self.status.initial.is_new.then(|| numbers(&[self.changed.0]))?,
         })
     }
 
@@ -153,7 +159,8 @@ impl Ledger {
 
     /// Returns the rows to include in a snapshot.
     pub(crate) fn rows(&self) -> Vec<(Bytes, Bytes)> {
-        self.own_rows().chain(self.sessions.rows()).collect()
+        let new = self.value(Row::New).map(|value| (Row::New.key(), value));
+        self.own_rows().chain(self.sessions.rows()).chain(new).collect()
     }
 
     /// Returns the hash that replicas compare. It omits the sessions, because a new release may word a reply
@@ -172,6 +179,9 @@ impl Ledger {
     pub fn take_changes(&mut self) -> KvBatch {
         if self.encoding == Encoding::Lossless && !self.staged.is_empty() {
             self.note(Row::Format);
+        }
+        if self.status.initial.is_new {
+            self.note(Row::New);
         }
         let own = self.changes.as_mut().map(std::mem::take).unwrap_or_default();
         let own = own.into_iter().map(|(key, value)| match value {

@@ -45,7 +45,7 @@ impl TypedMachine for Tickets {
 }
 
 fn tickets(left: u32) -> Typed<Tickets> {
-    Typed::new(Tickets { left }).durable_initial_state()
+    Typed::new(Tickets { left })
 }
 
 fn archive(folder: &Path) -> Archive {

@@ -270,7 +270,6 @@ async fn c20_external_state_stops_before_an_added_field_until_it_is_upgraded() {
         let disks = disks.clone();
         move |index: usize, builder: Builder| {
             let database = Database { disk: disks[index].clone(), uncommitted: 0 };
-            let builder = builder.wait_for_replay();
             async move {
                 match index < count {
                     true => builder.state_machine(TypedExternal::new(TillWithTips(database)).await.unwrap()),

@@ -144,7 +144,7 @@ async fn c20_three_releases_with_a_rollback_and_an_incompatible_build_lose_nothi
     cluster.converge().await;
     for index in 0..3 {
         cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Broken::default()).migrate_early()));
-        let message = stop_message(cluster.restart(index).await).await;
+        let message = cluster.try_restart(index).await.unwrap_err().to_string();
         let parts = ["at index ", "releases::Incompatible", "missing field `currency`", "roll this node back"];
         assert!(parts.iter().all(|part| message.contains(part)), "{message}");
         cluster.reconfigure(with::<Two>);
@@ -205,12 +205,9 @@ async fn c28_unrelated_machine_runs_neither_from_the_log_nor_from_a_snapshot() {
             cluster.node(0).snapshot().await.unwrap();
         }
         cluster.reconfigure(with::<Words>);
-        match cluster.try_restart(0).await {
-            Ok(node) => assert!(!has_snapshot && stop_message(node).await.contains("owns the data")),
-            Err(error) => {
-                assert!(error.to_string().contains("releases::One wrote it after a command"), "{error}")
-            }
-        }
+        let error = cluster.try_restart(0).await.unwrap_err().to_string();
+        let expected = if has_snapshot { "releases::One wrote it after a command" } else { "owns the data" };
+        assert!(error.contains(expected), "{error}");
         cluster.reconfigure(with::<One>);
         cluster.restart(0).await;
         assert_eq!(balance::<One>(&cluster, 0).await, 100);
@@ -221,6 +218,8 @@ async fn c28_unrelated_machine_runs_neither_from_the_log_nor_from_a_snapshot() {
 async fn c20_undecodable_command_of_an_older_format_raises_an_alarm_and_keeps_the_log() {
     let older = |builder: Builder| builder.options(|it| (it.replica.format_max, it.replica.log_entries_kept) = (9, 0));
     let cluster = TestCluster::start_with(3, move |index, builder| older(with::<One>(index, builder))).await;
+    // Otherwise the snapshot that stores the initial state may include the command.
+    cluster.node(1).snapshot_for_new_members().await.unwrap();
     cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
     cluster.converge().await;
     cluster.stop(1).await;
@@ -302,14 +301,14 @@ async fn c20_added_field_without_a_version_keeps_the_log_until_the_upgrade() {
         assert_eq!(balance::<Tips>(&cluster, index).await, 115);
     }
     // The newest release may drop a field.
-    cluster.reconfigure(|index, builder| with::<WithoutTips>(index, builder).wait_for_replay());
+    cluster.reconfigure(with::<WithoutTips>);
     cluster.restart(0).await.snapshot().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn c20_incompatible_build_fails_at_startup_or_says_why_it_has_stopped() {
+async fn c20_incompatible_build_fails_at_startup() {
     for (nodes, commands, has_quorum) in [(1, 1, true), (3, 1, true), (3, 5, false)] {
-        let cluster = TestCluster::start_with(nodes, |index, it| with::<One>(index, it).wait_for_replay()).await;
+        let cluster = TestCluster::start_with(nodes, with::<One>).await;
         for cents in 0..commands {
             cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents }).await.unwrap();
             cluster.converge().await;
@@ -317,35 +316,42 @@ async fn c20_incompatible_build_fails_at_startup_or_says_why_it_has_stopped() {
         for index in (1..nodes).filter(|_| !has_quorum) {
             cluster.stop(index).await;
         }
-        cluster.reconfigure(|index, builder| with::<Broken>(index, builder).wait_for_replay());
+        cluster.reconfigure(with::<Broken>);
         let error = cluster.try_restart(0).await.unwrap_err();
         let BuildError::Stopped(StopReason::Application(reason)) = error else { panic!("unexpected {error}") };
         assert!(reason.contains("missing field `currency`"), "{reason}");
 
-        cluster.reconfigure(with::<Broken>);
-        let account = cluster.restart(0).await.typed::<Broken>().unwrap();
-        assert!(account.query(()).await.unwrap_err().to_string().contains(&reason));
-        let failed = Some(TypedError::Failed(reason));
-        assert_eq!(account.propose(Incompatible::Deposit { cents: 1, currency: String::new() }).await.err(), failed);
-        assert_eq!(account.changes(Index(1)).next().await.unwrap().err(), failed);
-        assert_eq!(account.subscribe(Index(1)).next().await.unwrap().err(), failed);
-
-        cluster.reconfigure(|index, builder| with::<One>(index, builder).wait_for_replay());
+        cluster.reconfigure(with::<One>);
         assert!(cluster.restart(0).await.is_running());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_requests_say_why_the_node_has_stopped() {
+    let release =
+        |index, builder| if index == 0 { with::<Broken>(index, builder) } else { with::<One>(index, builder) };
+    let cluster = TestCluster::start_with(3, release).await;
+    let account = cluster.node(0).typed::<Broken>().unwrap();
+    cluster.node(1).typed::<One>().unwrap().propose(First::Deposit { cents: 1 }).await.unwrap();
+    let StopReason::Application(reason) = cluster.node(0).stopped().await else { panic!("unexpected stop reason") };
+    assert!(account.query(()).await.unwrap_err().to_string().contains(&reason));
+    let failed = Some(TypedError::Failed(reason));
+    assert_eq!(account.propose(Incompatible::Deposit { cents: 1, currency: String::new() }).await.err(), failed);
+    assert_eq!(account.changes(Index(1)).next().await.unwrap().err(), failed);
+    assert_eq!(account.subscribe(Index(1)).next().await.unwrap().err(), failed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn c20_incompatible_group_fails_at_startup_and_can_be_started_again() {
     let process = Groups::builder().address("/memory/1").network(&MemoryNetwork::new()).storage("memory:");
     let groups = process.open().await.unwrap();
-    let start = |group| groups.group(group).state_machine(Typed::new(One::default())).wait_for_replay().start();
+    let start = |group| groups.group(group).state_machine(Typed::new(One::default())).start();
     let other = start(2).await.unwrap();
     let node = start(1).await.unwrap();
     node.typed::<One>().unwrap().propose(First::Deposit { cents: 7 }).await.unwrap();
     node.shutdown().await;
 
-    let broken = groups.group(1).state_machine(Typed::new(Broken::default())).wait_for_replay().keep_running();
+    let broken = groups.group(1).state_machine(Typed::new(Broken::default())).keep_running();
     assert!(matches!(broken.start().await, Err(BuildError::Stopped(StopReason::Application(_)))));
     assert!(other.is_running());
     assert_eq!(start(1).await.unwrap().typed::<One>().unwrap().query(()).await, Ok(7));
@@ -354,15 +360,23 @@ async fn c20_incompatible_group_fails_at_startup_and_can_be_started_again() {
 /// Released programs match on `StopReason::Storage` for this.
 #[tokio::test(start_paused = true)]
 async fn c20_version_that_is_too_new_keeps_its_stop_reason_and_appears_in_errors() {
-    let cluster = TestCluster::start_with(1, with::<Two>).await;
-    cluster.node(0).typed::<Two>().unwrap().propose(Second::Double).await.unwrap();
-    cluster.reconfigure(|index, builder| with::<One>(index, builder).wait_for_replay());
+    let cluster = TestCluster::start_with(3, with::<One>).await;
+    cluster.reconfigure(with::<Two>);
+    for index in 0..3 {
+        cluster.restart(index).await.typed::<Two>().unwrap().propose(deposit(1)).await.unwrap();
+    }
+    cluster.stop(0).await;
+    cluster.node(1).typed::<Two>().unwrap().propose(Second::Double).await.unwrap();
+    cluster.isolate(0);
+    cluster.reconfigure(with::<One>);
+    let account = cluster.restart(0).await.typed::<One>().unwrap();
+    cluster.heal();
+    cluster.node(0).stopped().await;
+    let error = account.query(()).await.unwrap_err();
+    assert!(error.to_string().contains("version 2, but this node supports up to 1"), "{error}");
+
     let error = cluster.try_restart(0).await.unwrap_err();
     assert!(matches!(error, BuildError::Stopped(StopReason::Storage(_))), "{error:?}");
-
-    cluster.reconfigure(with::<One>);
-    let error = cluster.restart(0).await.typed::<One>().unwrap().query(()).await.unwrap_err();
-    assert!(error.to_string().contains("version 2, but this node supports up to 1"), "{error}");
 }
 
 /// Returns the index that a panic's message tells the operator to skip.

@@ -112,7 +112,13 @@ impl ExternalDriver {
         let mut head = Vec::new();
         snapshot.take(HEAD_BYTES as u64).read_to_end(&mut head).map_err(unreadable)?;
         let Some(mut fields) = head.strip_prefix(&MARK).filter(|_| head.len() == HEAD_BYTES) else {
-            return Err(StorageError::damaged("the snapshot", "not an external state snapshot"));
+            // The last read verifies the checksum, which tells damage from another owner.
+            return Err(match io::copy(snapshot, &mut io::sink()) {
+                Ok(_) if !head.starts_with(&MARK) => StorageError::Application(format!(
+                    "cannot load the snapshot at index {index} into an external state: an in-memory state machine wrote it; nothing is lost: start that state machine again, and to move its data to a database, copy it to a new cluster with commands"
+                )),
+                _ => StorageError::damaged("the snapshot", "not an external state snapshot"),
+            });
         };
         Ok(StatePosition { cluster: ClusterId(fields.get_u64_le()), term: Term(fields.get_u64_le()), index })
     }

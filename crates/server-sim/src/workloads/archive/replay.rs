@@ -49,7 +49,7 @@ pub(super) fn hash(snapshot: &[u8]) -> String {
 
 /// Restores the journal as a node of the second release, and returns its entries.
 pub(super) fn journal(clients: &Clients, archive: &Archive, timeline: &Timeline, target: Until) -> Result<Vec<Entry>> {
-    let machine = || Typed::new(SecondJournal::default()).durable_initial_state();
+    let machine = || Typed::new(SecondJournal::default());
     let store = open_store(&"memory:".parse()?)?;
     let backup = archive.replay(target).timeline(timeline.id).state_machine(machine())?;
     Recovery::from_store(store.clone())?.restore(1, backup)?;
