@@ -25,8 +25,24 @@ enum Value {
     Scalars(i128, u8, char, Bytes),
     Maybe(Option<Option<Box<Value>>>),
     List(Vec<Value>),
-    Map { by_number: BTreeMap<u32, Value>, by_text: BTreeMap<String, ()> },
+    Map {
+        by_number: BTreeMap<u32, Value>,
+        by_text: BTreeMap<String, ()>,
+    },
     Tagged(Tagged),
+    Flattened {
+        #[serde(alias = "key")]
+        id: u8,
+        #[serde(flatten)]
+        rest: Untagged,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Count { count: u8 },
+    Flag { flag: Option<bool> },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -94,8 +110,10 @@ fn value(data: &[u8]) {
     for encoding in [Encoding::Legacy, Encoding::Lossless] {
         if let Ok(value) = encoding.decode::<Value>(data) {
             // An alternative form can be shallower than the canonical one.
-            let Ok(encoded) = Encoding::Lossless.encode_checked(&value) else { continue };
-            assert_eq!(Encoding::Lossless.decode(&encoded), Ok(value));
+            match Encoding::Lossless.encode_checked(&value) {
+                Ok(encoded) => assert_eq!(Encoding::Lossless.decode(&encoded), Ok(value)),
+                Err(why) => assert!(!why.contains("written but not read"), "false alarm: {why}"),
+            }
         }
     }
 }
@@ -130,7 +148,6 @@ fn first_entries() -> [Entry; 7] {
     let commands = [Command::Open(SessionLimits::default()).encode(), command(Some(1), Encoding::Lossless)];
     let [open, first] = commands.map(Entry::command);
     let members = Entry { kind: EntryKind::Membership, data: members.encode() };
-    // With a newer member, commands are searched for ignored fields.
     let newer = Entry::command(Command::Announce(NodeId(1), 3).encode());
     let offer = Entry::command(Command::OfferStore(NodeId(1)).encode());
     let owned = Entry::command(Command::Open(SessionLimits::default()).encode_for(Some(UserId(7))));
@@ -166,5 +183,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds.extend(queries.map(|query| (2, query.encode().to_vec())));
     seeds.push((2, Cap::new(2).encode(&Query::Ask(&value).encode()).to_vec()));
     seeds.extend([(3, fixture.snapshot.to_vec()), (4, fixture.encode())]);
+    // A field under its alias, and an unknown one inside and outside of serde's buffers.
+    seeds.push((0, b"\x81\xa9Flattened\x82\xa3key\x01\xa3new\x01".to_vec()));
+    seeds.push((0, b"\x81\xa3Map\x83\xa9by_number\x80\xa7by_text\x80\xa3new\x91\x01".to_vec()));
     seeds.into_iter().map(|(which, bytes)| [vec![which], bytes].concat()).collect()
 }

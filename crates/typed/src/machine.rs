@@ -88,16 +88,13 @@ pub trait CustomSnapshot {
     /// An error stops the node.
     fn load(&mut self, version: u32, snapshot: &mut dyn Read) -> Result<(), SnapshotError>;
 
-    /// Returns a separate machine in the initial state, usually `Some(Self::default())`.
+    /// Returns a separate machine in the initial state, usually `Self::default()`.
     ///
-    /// Each new snapshot is loaded into such a machine before the log is compacted behind it. It also lets the replica
-    /// rebuild its state after a [skip](crate::Typed::skip_entry). With the default, `None`, neither happens.
-    fn spare(&self) -> Option<Self>
+    /// Each new snapshot is loaded into such a machine before the log is compacted behind it, so it must share no state
+    /// with this one. It also lets the replica rebuild its state after a [skip](crate::Typed::skip_entry).
+    fn spare(&self) -> Self
     where
-        Self: Sized,
-    {
-        None
-    }
+        Self: Sized;
 }
 
 /// A typed state machine's requests and responses, wherever it keeps its state. Every [`TypedMachine`] implements this

@@ -64,9 +64,9 @@ macro_rules! option_setters {
         /// the log, which needs a quorum and cluster format 15. A replica that has applied the entry then rebuilds its
         /// state without it, or stops and explains how to do so.
         ///
-        /// - Do not skip an entry that a majority has applied if the state is external, or has custom snapshots without
-        ///   `spare`, because those replicas stop. Restart such a node with this option and an empty database. If it
-        ///   stops again, its snapshot includes the entry, so replace the node.
+        /// - Do not skip an entry that a majority has applied if the state is external, because those replicas stop.
+        ///   Restart such a node with this option and an empty database. If it stops again, its snapshot includes the
+        ///   entry, so replace the node.
         /// - Keep a node with this option running until the others have rebuilt, because it may hold the only state
         ///   without the entry.
         /// - If the leader has already compacted the entry, a stopped node receives its snapshot, and nothing is

@@ -18,14 +18,13 @@ pub(crate) type Form = (u32, Encoding);
 /// The form of an initial state.
 pub(crate) const INITIAL: Form = (1, Encoding::Lossless);
 
-/// Loads a serialized state into a separate value, and drops it.
+/// Loads a serialized state into a separate value, and drops it. Fails if that loses data.
 pub(crate) type Trial = Box<dyn FnOnce(&[u8]) -> Result<(), String> + Send>;
 
 pub(crate) trait StateStorage<M>: Send + Sync {
     fn save(&self, machine: &M, form: Form, out: &mut Vec<u8>) -> Result<(), StorageError>;
     fn load(&self, machine: &mut M, form: Form, state: &mut dyn Read) -> Result<Option<Ignored>, String>;
-    /// Returns `None` if there is no separate value to load into.
-    fn trial(&self, machine: &M, form: Form) -> Option<Trial>;
+    fn trial(&self, machine: &M, form: Form) -> Trial;
     fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String>;
     /// Returns the serialized initial state, if it is known.
     fn initial(&self, machine: &M) -> Option<Vec<u8>>;
@@ -59,9 +58,10 @@ impl<M: Serialize + DeserializeOwned> StateStorage<M> for WithSerde {
         Ok(ignored)
     }
 
-    fn trial(&self, _: &M, (_, encoding): Form) -> Option<Trial> {
-        let load: fn(Encoding, &[u8]) -> Result<(), String> = |encoding, bytes| decode::<M>(encoding, bytes).map(drop);
-        Some(Box::new(move |bytes| load(encoding, bytes)))
+    fn trial(&self, _: &M, (_, encoding): Form) -> Trial {
+        let load: fn(Encoding, &[u8]) -> Result<(), String> =
+            |encoding, bytes| decode::<M>(encoding, bytes)?.intact().map(drop);
+        Box::new(move |bytes| load(encoding, bytes))
     }
 
     fn copy(&self, machine: &M, _: Form) -> Result<StateCopy, String> {
@@ -103,9 +103,9 @@ impl<M: CustomSnapshot + Send + 'static> StateStorage<M> for WithCustom {
         machine.load(version, state).map(|()| None).map_err(|error| error.to_string())
     }
 
-    fn trial(&self, machine: &M, form: Form) -> Option<Trial> {
-        let mut spare = machine.spare()?;
-        Some(Box::new(move |mut bytes| WithCustom.load(&mut spare, form, &mut bytes).map(drop)))
+    fn trial(&self, machine: &M, form: Form) -> Trial {
+        let mut spare = machine.spare();
+        Box::new(move |mut bytes| WithCustom.load(&mut spare, form, &mut bytes).map(drop))
     }
 
     fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String> {
@@ -116,7 +116,7 @@ impl<M: CustomSnapshot + Send + 'static> StateStorage<M> for WithCustom {
 
     fn initial(&self, machine: &M) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
-        self.save(&machine.spare()?, INITIAL, &mut bytes).ok().map(|()| bytes)
+        self.save(&machine.spare(), INITIAL, &mut bytes).ok().map(|()| bytes)
     }
 
     fn difference(&self, old: &[u8], new: &[u8]) -> Option<String> {

@@ -1,5 +1,6 @@
 //! Typed state machines: exactly-once commands, deadlines, rolling upgrades and change data capture.
 
+mod attributes;
 mod external;
 mod initial;
 mod new_cluster;

@@ -7,16 +7,15 @@ use rmp_serde::decode::{Error, ReadRefReader};
 use serde::{
     Deserializer, Serialize,
     de::{DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, MapAccess, SeqAccess, VariantAccess, Visitor},
-    forward_to_deserialize_any,
 };
 
 use super::{
-    Decoded, Encoding, Ignored,
-    token::{MARK, NIL, Token, take_short_str, take_value},
+    Encoding, Parsed,
+    token::{MARK, NIL, PROBE, Token, take_short_str, take_value},
 };
 
 type Result<T> = std::result::Result<T, Error>;
-type Attempt<'de, T> = (std::result::Result<Decoded<T>, String>, Decoder<'de>);
+type Attempt<'de, T> = (std::result::Result<Parsed<T>, String>, Decoder<'de>);
 type Scalar<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 
 /// Maximum number of nested options per container level. Options take no bytes, so they need their own limit.
@@ -34,15 +33,13 @@ const BINARY: &str = "binary";
 /// other marks. Decoding then starts again, and ignores the marks for that type. Buffered binary data is retried as a
 /// list in the same way.
 #[inline]
-pub(super) fn decode<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Decoded<T>, String>
+pub(super) fn decode<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Parsed<T>, String>
 where
     T: Serialize + DeserializeOwned,
 {
     let mut decoder = Decoder::new(bytes, depth_max, &[]);
     match T::deserialize(&mut decoder) {
-        Ok(value) if decoder.bytes.is_empty() && decoder.marked.is_empty() => {
-            Ok(Decoded { value, ignored: decoder.ignored })
-        }
+        Ok(value) if decoder.bytes.is_empty() && decoder.marked.is_empty() => Ok(decoder.parsed(value)),
         result => decode_marked(bytes, depth_max, conclude(result, decoder)),
     }
 }
@@ -53,7 +50,7 @@ fn decode_marked<'de, T>(
     bytes: &'de [u8],
     depth_max: usize,
     mut latest: Attempt<'de, T>,
-) -> std::result::Result<Decoded<T>, String>
+) -> std::result::Result<Parsed<T>, String>
 where
     T: Serialize + DeserializeOwned,
 {
@@ -70,7 +67,7 @@ where
             }
         }
     };
-    let has_same_marks = |decoded: &Decoded<T>| {
+    let has_same_marks = |decoded: &Parsed<T>| {
         let mut again = Vec::new();
         Encoding::Lossless.encode(&decoded.value, &mut again).is_ok() && count_marks(&again) == count_marks(bytes)
     };
@@ -90,9 +87,9 @@ fn attempt<'de, T: DeserializeOwned>(bytes: &'de [u8], depth_max: usize, unmarke
     conclude(T::deserialize(&mut decoder), decoder)
 }
 
-fn conclude<T>(result: Result<T>, mut decoder: Decoder<'_>) -> Attempt<'_, T> {
+fn conclude<T>(result: Result<T>, decoder: Decoder<'_>) -> Attempt<'_, T> {
     let decoded = match result {
-        Ok(value) if decoder.bytes.is_empty() => Ok(Decoded { value, ignored: decoder.ignored.take() }),
+        Ok(value) if decoder.bytes.is_empty() => Ok(decoder.parsed(value)),
         Ok(_) => Err("unexpected bytes follow the value".to_owned()),
         Err(error) => Err(error.to_string()),
     };
@@ -116,9 +113,11 @@ struct Decoder<'de> {
     options_left: usize,
     /// The input starting at the most recent map key.
     key: &'de [u8],
-    /// The number of unknown fields in the current struct, and the first such field that has a value.
-    unread: (usize, Option<&'de str>),
-    ignored: Option<Ignored>,
+    /// See [`Parsed`].
+    may_drop: bool,
+    probed: Option<&'static [&'static str]>,
+    /// The value of `levels_left` where a [`PROBE`] was skipped, until its struct ends.
+    probe_level: Option<usize>,
     /// The visitors that read a marked `nil` as a plain one.
     unmarked: Vec<&'static str>,
     /// The other visitors that have encountered a mark.
@@ -135,12 +134,18 @@ impl<'de> Decoder<'de> {
             levels_left: depth_max,
             options_left: depth_max.saturating_mul(OPTIONS_PER_LEVEL),
             key: &[],
-            unread: (0, None),
-            ignored: None,
+            may_drop: false,
+            probed: None,
+            probe_level: None,
             unmarked: unmarked.to_vec(),
             marked: Vec::new(),
             blamed: None,
         }
+    }
+
+    #[inline]
+    fn parsed<T>(&self, value: T) -> Parsed<T> {
+        Parsed { value, may_drop: self.may_drop, probed: self.probed }
     }
 
     #[inline]
@@ -164,6 +169,30 @@ impl<'de> Decoder<'de> {
         let mut rest = Some(self.bytes).filter(|bytes| self.key.len() == bytes.len())?;
         let Token::Scalar(scalar) = Token::take(&mut rest)? else { return None };
         convert(scalar).inspect(|_| self.bytes = rest)
+    }
+
+    /// Visits the next value as whatever it is.
+    fn any<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
+        if let Some(text) = take_short_str(&mut self.bytes) {
+            return visitor.visit_borrowed_str(text);
+        }
+        self.skip_marks(BUFFERED);
+        match self.token()? {
+            token @ Token::Scalar(scalar) if is_binary(token) => {
+                if self.unmarked.contains(&BINARY) {
+                    return Scalar::from_read_ref(scalar).deserialize_seq(visitor);
+                }
+                self.blame(BINARY);
+                Scalar::from_read_ref(scalar).deserialize_any(visitor)
+            }
+            Token::Scalar(scalar) => Scalar::from_read_ref(scalar).deserialize_any(visitor),
+            Token::Array(len) => self.nested(len, |elements| visitor.visit_seq(elements)),
+            Token::Map(len) => self.nested(len, |elements| visitor.visit_map(elements)),
+            Token::Mark => {
+                self.blame(BUFFERED);
+                self.some(visitor)
+            }
+        }
     }
 
     /// Visits a container's `len` elements or pairs.
@@ -214,8 +243,17 @@ macro_rules! integers {
             }
             match self.scalar() {
                 Some(mut scalar) => scalar.$method(visitor),
-                None => self.deserialize_any(visitor),
+                None => self.any(visitor),
             }
+        }
+    )*};
+}
+
+macro_rules! self_describing {
+    ($($method:ident),*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+            self.any(visitor)
         }
     )*};
 }
@@ -223,27 +261,10 @@ macro_rules! integers {
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
+    #[inline]
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if let Some(text) = take_short_str(&mut self.bytes) {
-            return visitor.visit_borrowed_str(text);
-        }
-        self.skip_marks(BUFFERED);
-        match self.token()? {
-            token @ Token::Scalar(scalar) if is_binary(token) => {
-                if self.unmarked.contains(&BINARY) {
-                    return Scalar::from_read_ref(scalar).deserialize_seq(visitor);
-                }
-                self.blame(BINARY);
-                Scalar::from_read_ref(scalar).deserialize_any(visitor)
-            }
-            Token::Scalar(scalar) => Scalar::from_read_ref(scalar).deserialize_any(visitor),
-            Token::Array(len) => self.nested(len, |elements| visitor.visit_seq(elements)),
-            Token::Map(len) => self.nested(len, |elements| visitor.visit_map(elements)),
-            Token::Mark => {
-                self.blame(BUFFERED);
-                self.some(visitor)
-            }
-        }
+        self.may_drop = true;
+        self.any(visitor)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -270,7 +291,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.key(|mut key| rmp::decode::read_int::<i128, _>(&mut key).ok()) {
             Some(number) => visitor.visit_string(number.to_string()),
-            None => self.deserialize_any(visitor),
+            None => self.any(visitor),
         }
     }
 
@@ -281,7 +302,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value> {
         // These names denote MessagePack extensions, and `serde_json`'s `RawValue`, which writes a struct.
         if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME || name.starts_with("$serde_json::") {
-            return self.deserialize_any(visitor);
+            return self.any(visitor);
         }
         visitor.visit_newtype_struct(self)
     }
@@ -289,7 +310,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.scalar() {
             Some(mut scalar) => scalar.deserialize_any(visitor),
-            None => self.deserialize_any(visitor),
+            None => self.any(visitor),
         }
     }
 
@@ -302,24 +323,24 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         V: Visitor<'de>,
     {
         let mut rest = self.bytes;
-        let Some(Token::Map(len)) = Token::take(&mut rest) else { return self.deserialize_any(visitor) };
+        let Some(Token::Map(len)) = Token::take(&mut rest) else { return self.any(visitor) };
         self.bytes = rest;
-        let outer = std::mem::take(&mut self.unread);
         let value = self.nested(len, |elements| visitor.visit_map(elements));
-        if let (count, Some(field)) = std::mem::replace(&mut self.unread, outer) {
-            let is_renamed = (len as usize).saturating_sub(count) < fields.len();
-            if self.ignored.as_ref().is_none_or(|earlier| is_renamed && !earlier.is_renamed) {
-                self.ignored = Some(Ignored { field: field.to_owned(), is_renamed });
-            }
+        if self.probe_level.take_if(|level| *level < self.levels_left).is_some() {
+            self.probed = Some(fields);
         }
         value
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value> {
+        self.any(visitor)
     }
 
     /// Also accepts binary data.
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.scalar() {
             Some(mut scalar) => scalar.deserialize_seq(visitor),
-            None => self.deserialize_any(visitor),
+            None => self.any(visitor),
         }
     }
 
@@ -344,17 +365,16 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        self.unread.0 += 1;
-        if self.unread.1.is_none() && self.bytes.first() != Some(&NIL) {
-            self.unread.1 = rmp::decode::read_str_from_slice(self.key).ok().map(|(name, _)| name);
+        self.may_drop |= self.bytes.first() != Some(&NIL);
+        if self.bytes.starts_with(PROBE) {
+            self.probe_level = Some(self.levels_left);
         }
         take_value(&mut self.bytes).ok_or_else(|| Error::custom("the value is truncated"))?;
         visitor.visit_unit()
     }
 
-    forward_to_deserialize_any! {
-        bool f32 f64 char unit unit_struct map identifier
-    }
+    self_describing!(deserialize_bool, deserialize_f32, deserialize_f64, deserialize_char);
+    self_describing!(deserialize_unit, deserialize_map, deserialize_identifier);
 }
 
 /// An array's remaining elements, or a map's remaining pairs.

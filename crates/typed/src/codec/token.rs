@@ -3,6 +3,8 @@
 pub(crate) const NIL: u8 = 0xc0;
 /// The one byte that MessagePack leaves unused. Before `nil` or itself, it means `Some`.
 pub(crate) const MARK: u8 = 0xc1;
+/// A MessagePack extension that tests what a type reads: serde can buffer or skip it, but ordinary types reject it.
+pub(super) const PROBE: &[u8] = &[0xd4, 0x7f, 0];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Token<'a> {

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{Ledger, Step, rows::Row};
 use crate::{
-    codec::{Decoded, lost::lost_field},
+    codec::Decoded,
     initial::{Origin, Recorded},
     wire::Response,
 };
@@ -78,19 +78,19 @@ impl Ledger {
     pub(super) fn check_added_fields<C: Serialize>(
         &mut self,
         index: Index,
-        payload: &[u8],
+        _: &[u8],
         command: &Decoded<C>,
     ) -> Result<()> {
-        let Some(lost) = lost_field(payload, command).filter(|_| index > self.options.accepted) else { return Ok(()) };
+        let Some(lost) = command.ignored.as_ref().filter(|_| index > self.options.accepted) else { return Ok(()) };
         let what = format!(
             "{} ignores the field {:?} in the command at index {index}, while a member runs a newer version; upgrade this node, or if the field has no effect, restart with accept_undecodable_up_to(Index({index}))",
             self.link.type_name(),
-            lost.name,
+            lost.field,
         );
         let is_external = self.changes.is_some();
         if is_external {
             // Correct releases send an unused field with the old version, and their upgrade must not stop nodes.
-            return if lost.is_empty { Ok(()) } else { Err(StorageError::Application(what)) };
+            return Err(StorageError::Application(what));
         }
         if self.status.held.is_none() {
             tracing::error!("{what}; the log is not compacted until then");

@@ -53,6 +53,10 @@ impl CustomSnapshot for Tickets {
         [self.limit, self.sold] = bytes.map(u32::from);
         Ok(())
     }
+
+    fn spare(&self) -> Tickets {
+        Tickets::default()
+    }
 }
 
 fn tickets(limit: u32) -> Typed<Tickets> {

@@ -140,8 +140,8 @@ impl CustomSnapshot for Faulty {
         Ok(())
     }
 
-    fn spare(&self) -> Option<Faulty> {
-        Some(Faulty::default())
+    fn spare(&self) -> Faulty {
+        Faulty::default()
     }
 }
 
@@ -227,6 +227,10 @@ impl CustomSnapshot for Jobs {
     fn load(&mut self, _: u32, snapshot: &mut dyn Read) -> Result<(), SnapshotError> {
         *self = serde_json::from_reader(snapshot)?;
         Ok(())
+    }
+
+    fn spare(&self) -> Jobs {
+        Jobs::default()
     }
 }
 
