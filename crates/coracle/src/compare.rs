@@ -12,8 +12,11 @@ use coracle_level::{
     machine::{Comparison, Verdict},
     wire::{CommandReply, decode_reply, encode_comparison_start},
 };
-use coracle_node::WeakNode;
-use futures_util::future::try_join;
+use coracle_node::{
+    NodeEvent, WeakNode,
+    internal::{hash_details, set_hash_details},
+};
+use futures_util::future::{join_all, try_join};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -35,8 +38,10 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for the format switch, which a new cluster makes right after its first election.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time to wait for a member's details, without which a verdict may name fewer fields.
+const DETAILS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Drives a node's part in replica comparisons until the node stops.
+/// Drives a node's part in replica comparisons until the node stops or is suspended.
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
     let started = Instant::now();
     let mut changes = feed.subscribe();
@@ -48,13 +53,18 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
     loop {
         changes.mark_unchanged();
-        if let Some(comparison) = feed.latest().filter(|latest| Some(latest.revision) != logged) {
-            logged = Some(comparison.revision);
-            log(&comparison, &mut has_warned);
-        }
         let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
+        if let Some(mut comparison) = feed.latest().filter(|latest| Some(latest.revision) != logged) {
+            logged = Some(comparison.revision);
+            Box::pin(name_reordered_fields(&node, &mut comparison)).await;
+            log(&node, &comparison, &mut has_warned);
+        }
+        if node.suspension().is_some() {
+            return;
+        }
         let status = node.raft_status();
         if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &status) {
+            set_hash_details(&node, feed.details());
             probes::COMPARISON_PROPOSAL.widen();
             // The comparer proposes the command again unless it takes effect.
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
@@ -108,21 +118,41 @@ async fn hash_piece(feed: ComparisonFeed, pace: Pace) {
     }
 }
 
-/// Logs a verdict. A difference in order is normal for many state machines, so it causes only one warning.
-fn log(comparison: &Comparison, has_warned: &mut bool) {
+/// Asks the members in which fields their order differs, if that is all that a comparison has found.
+pub async fn name_reordered_fields(node: &coracle_node::Node, comparison: &mut Comparison) {
+    if comparison.verdict != Verdict::Inconclusive || !comparison.differs_in_order() {
+        return;
+    }
+    let ask = |id| async move { Some((id, timeout(DETAILS_TIMEOUT, hash_details(node, NodeId(id))).await.ok()??)) };
+    let reporting = comparison.replicas.iter().filter(|replica| replica.hash.is_some());
+    let details = join_all(reporting.map(|replica| ask(replica.id))).await;
+    ComparisonFeed::name_fields(comparison, &details.into_iter().flatten().collect());
+}
+
+/// Logs a verdict. A difference in order is normal for many state machines, so periodic comparisons warn only once.
+fn log(node: &coracle_node::Node, comparison: &Comparison, has_warned: &mut bool) {
     let revision = comparison.revision.0;
     let verdict = comparison.verdict.name();
     let suspects: Vec<String> = comparison.suspects.iter().map(|id| NodeId(*id).to_string()).collect();
     if !suspects.is_empty() {
         let nodes = suspects.join(",");
         tracing::error!(revision, verdict, nodes, "replicas have diverged; run `coracle verify` for next steps");
-    } else if comparison.differs_in_order() && !std::mem::replace(has_warned, true) {
+    } else if comparison.differs_in_order() {
+        let reason = match &comparison.reordered_fields[..] {
+            [] => "replicas differ in the bytes of a custom snapshot, or in the order of a sequence that `coracle verify` can name".to_owned(),
+            fields => format!("replicas differ in the order of {}", fields.join(", ")),
+        };
+        if std::mem::replace(has_warned, true) && comparison.reordered_fields.is_empty() {
+            return tracing::info!(revision, verdict, "{reason}");
+        }
         tracing::warn!(
             revision,
-            "replicas differ in the order of a sequence or in the bytes of a custom snapshot, which is harmless for sets, heaps and databases; compare_exactly makes it an alarm"
+            verdict,
+            "{reason}; that is harmless for sets, heaps and database files, but not for lists"
         );
-    } else if comparison.differs_in_order() {
-        tracing::info!(revision, verdict, "compared replicas: they differ in order or in custom snapshots");
+        node.publish_event(NodeEvent::ComparisonInconclusive { reason });
+    } else if comparison.verdict == Verdict::Inconclusive {
+        tracing::info!(revision, verdict, "compared replicas, apart from their external states");
     } else if comparison.verdict == Verdict::Agreed {
         tracing::info!(revision, "compared replicas: all agree");
     } else {
@@ -145,8 +175,9 @@ impl Node {
     /// continue in the meantime.
     ///
     /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says
-    /// otherwise. A typed state is never rebuilt; see [`Verdict::Diverged`] and [`Comparison::differs_in_order`]. With
-    /// a [key-value store](crate::Builder::key_value_store) beside it, both are compared, and the worse verdict counts.
+    /// otherwise. A typed replica is [suspended](coracle_node::Node::suspension) instead; see [`Verdict::Diverged`]
+    /// and [`Verdict::Inconclusive`]. With a [key-value store](crate::Builder::key_value_store) beside it, both are
+    /// compared, and the worse verdict counts.
     ///
     /// # Errors
     /// See [`Node::start_comparison`]. Also returns [`Error::Unavailable`] if the cluster loses its leader.
@@ -161,8 +192,14 @@ impl Node {
         let feed = self.comparison_feed()?;
         let mut changes = feed.subscribe();
         loop {
-            if let Some(comparison) = feed.latest().filter(|latest| latest.revision >= revision) {
+            // A verdict is published before the suspension that it causes.
+            let suspension = self.suspension();
+            if let Some(mut comparison) = feed.latest().filter(|latest| latest.revision >= revision) {
+                name_reordered_fields(self, &mut comparison).await;
                 return Ok(comparison);
+            }
+            if let Some(reason) = suspension {
+                return Err(Error::Unavailable(coracle_node::RequestError::Suspended(reason).to_string()));
             }
             self.require_leader().await?;
             let _ = timeout(IDLE_TICK, changes.changed()).await;

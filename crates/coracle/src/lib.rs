@@ -181,7 +181,7 @@ pub mod internal {
     pub use crate::{
         archive::{ArchivedGroup, Archiver},
         combined::StoreState,
-        compare::is_store_comparing,
+        compare::{is_store_comparing, name_reordered_fields},
         diagnosis::certificate_problem,
         ephemeral::check_lasting,
         recovery::internal::*,

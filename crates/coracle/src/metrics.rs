@@ -107,8 +107,8 @@ impl Node {
         metrics.extend(watches.map(|count| Metric::gauge("coracle_watches", "Open watches on this node.", count)));
         metrics.extend(self.comparison_metrics());
         metrics.extend(self.archive_metric());
-        metrics.extend(self.typed_link().map(|link| {
-            let is_held = self.is_snapshot_refused() || link.status().borrow().held.is_some();
+        metrics.extend(self.typed_link().map(|_| {
+            let is_held = self.is_snapshot_refused() || self.suspension().is_some();
             let help = "Whether a typed state machine keeps the log from being compacted, to avoid losing data.";
             Metric::gauge("coracle_compaction_blocked", help, f64::from(u8::from(is_held)))
         }));
@@ -166,7 +166,7 @@ fn state(status: &NodeStatus) -> [Metric; 12] {
         ("coracle_disk_slow", "1 while a log write exceeds its timeout.", flag(status.is_disk_slow)),
         (
             "coracle_state_behind",
-            "1 while the node waits for a snapshot or rebuilds its state.",
+            "1 while the node waits for a snapshot, rebuilds its state, or is suspended.",
             flag(status.is_state_behind),
         ),
     ]

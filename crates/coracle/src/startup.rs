@@ -95,11 +95,15 @@ impl Node {
         let committed = self.raft_status().commit_index;
         loop {
             // A failure is known before the node has stopped.
-            let is_too_old = self.typed_link().is_some_and(|link| link.version_failure().is_some());
-            if !self.is_running() || is_too_old || self.application_failure().is_some() {
+            if !self.is_running() || self.application_failure().is_some() {
                 return Err(BuildError::Stopped(self.stopped().await));
             }
             let status = self.raft_status();
+            // This follows the status, in which a suspended state counts as behind.
+            if let Some(reason) = self.suspension() {
+                self.shutdown().await;
+                return Err(BuildError::Stopped(coracle_node::StopReason::Application(reason)));
+            }
             if status.applied_index >= committed.min(status.durable_index) || status.is_state_behind {
                 break;
             }

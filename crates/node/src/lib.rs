@@ -124,6 +124,10 @@ pub mod internal {
             side_log::{contradicted_by, is_restoring, set_restoring},
         },
         companion::start_companion,
-        handle::{other_groups::OtherGroups, subscription::read_entries},
+        handle::{
+            hash_details::{hash_details, set_hash_details},
+            other_groups::OtherGroups,
+            subscription::read_entries,
+        },
     };
 }

@@ -168,6 +168,12 @@ pub enum Completion {
         /// The state machine's progress.
         applied: Applied,
     },
+    /// The state machine has [suspended](coracle_storage::StorageError::Suspended) the replica. Every later
+    /// [`StateEffect`] completes like this too.
+    Suspended {
+        /// The cause, and how to fix it.
+        reason: String,
+    },
     /// An effect failed permanently. The replica stops.
     Failed {
         /// Human-readable description of the failure.
@@ -316,6 +322,9 @@ pub enum RequestError {
     /// The state machine refused a snapshot, because compacting the log behind it would lose data.
     #[error("snapshot refused: {0}")]
     SnapshotRefused(String),
+    /// The replica is suspended for this reason, and the request had no effect. Use another node.
+    #[error("this replica is suspended: {0}")]
+    Suspended(String),
 }
 
 impl RequestError {

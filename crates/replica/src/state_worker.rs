@@ -25,6 +25,8 @@ pub struct StateWorker {
     time: StateTime,
     guard: StateGuard,
     streams: SnapshotStreams,
+    /// Why the state machine takes no further calls.
+    suspension: Option<String>,
 }
 
 /// Result of a [`StateEffect`].
@@ -53,7 +55,7 @@ impl StateWorker {
     pub fn new(machine: Box<dyn StateMachine>, snapshots: Arc<dyn SnapshotStore>) -> StateWorker {
         let time = StateTime::of(&*machine);
         let streams = SnapshotStreams::new(machine.receiver());
-        StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time, streams }
+        StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time, streams, suspension: None }
     }
 
     /// Returns the state machine's time, for [`Replica::set_state_time`](crate::Replica::set_state_time).
@@ -75,6 +77,12 @@ impl StateWorker {
     /// Returns the state machine.
     pub fn machine(&mut self) -> &mut dyn StateMachine {
         &mut *self.machine
+    }
+
+    /// Returns the completion for all work once the state machine has suspended the replica. Its state may then be in
+    /// the middle of a batch or a snapshot, and must not be used.
+    pub fn suspension(&self) -> Option<Completion> {
+        self.suspension.clone().map(|reason| Completion::Suspended { reason })
     }
 
     /// Carries out an effect. Errors are returned as [`Completion::Failed`].
@@ -111,6 +119,7 @@ impl StateWorker {
         };
         Work::Done(done.unwrap_or_else(|error| match error {
             StorageError::Application(what) => self.application_failed(what),
+            StorageError::Suspended(reason) => Completion::Suspended { reason: self.suspension.insert(reason).clone() },
             error => failed("the state machine", &error),
         }))
     }
@@ -140,6 +149,11 @@ impl StateWorker {
 
     /// Returns the completion of an effect that must not reach the state machine.
     fn intercept(&mut self, effect: &StateEffect) -> Option<Completion> {
+        if let Some(suspended) = self.suspension() {
+            let StateEffect::InstallSnapshot { meta } = effect else { return Some(suspended) };
+            let deleted = delete_older_snapshots(&*self.snapshots, &self.streams, meta.last_included_index);
+            return Some(deleted.map_or_else(|error| failed("the snapshot", &error), |()| suspended));
+        }
         let completion = self.guard.intercept(effect, &mut *self.machine, &*self.snapshots)?;
         if StateHealth::is_reset(effect) {
             self.time.update(&*self.machine);

@@ -32,6 +32,12 @@ pub trait Workload {
         None
     }
 
+    /// Returns whether a state machine may suspend its replica, which then runs until its next crash or the end of the
+    /// faults. Otherwise, a suspension is a violation.
+    fn allows_suspension(&self) -> bool {
+        false
+    }
+
     /// Returns the number of clients. They are numbered from 0.
     fn clients(&self) -> usize;
 

@@ -78,6 +78,10 @@ pub enum StorageError {
     /// The application's code panicked, or cannot use a committed entry. The stored data is intact.
     #[error("{0}")]
     Application(String),
+    /// The state machine cannot apply an entry or install a snapshot without losing data, or its state is known to be
+    /// wrong. The replica makes no further calls and serves no requests, but stores entries and votes until it restarts.
+    #[error("{0}")]
+    Suspended(String),
 }
 
 impl StorageError {

@@ -67,9 +67,9 @@ pub enum TypedError {
     /// An operator has [skipped](crate::Typed::skip_entry) the command.
     #[error("the command was skipped")]
     Skipped,
-    /// The state machine has stopped the node for this reason, such as a panic or a command that it cannot decode.
-    /// Use another node.
-    #[error("the node has stopped: {0}")]
+    /// The state machine has stopped the node or suspended its replica for this reason, such as a panic or a command
+    /// that it cannot decode. Use another node.
+    #[error("this node's state machine has stopped: {0}")]
     Failed(String),
     /// No node accepts a remote request: the nodes do not serve this state machine, or their release cannot decode the
     /// request without changing its meaning.

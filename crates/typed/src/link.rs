@@ -26,9 +26,6 @@ use crate::{
     wire::Command,
 };
 
-/// Maximum number of skipped commands that wait to be reported.
-const UNREPORTED_MAX: usize = 256;
-
 /// The versions in a group, as its log records them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versions {
@@ -63,8 +60,6 @@ pub struct Status {
     pub versions: Versions,
     /// Entries that this replica has skipped, but whose skip is not in the log yet.
     pub unconfirmed: BTreeSet<Index>,
-    /// The range of undecodable commands that keeps the log from being compacted.
-    pub held: Option<(Index, Index)>,
     /// The initial state's status.
     pub initial: Initial,
     /// The key-value store's record.
@@ -87,10 +82,8 @@ pub struct Link {
     pub(crate) is_checked: AtomicBool,
     pub(crate) history: Mutex<History>,
     pub(crate) history_changed: watch::Sender<()>,
-    unreported: Mutex<Vec<(Index, String)>>,
     /// The application's initial state, or `None` if it cannot go into the log. Set before the first entry is applied.
     pub(crate) initial_value: OnceLock<Option<Vec<u8>>>,
-    pub(crate) version_failure: OnceLock<String>,
     pub(crate) observer: OnceLock<Observer>,
     /// Whether a test has enabled snapshot round trips, and the first fault that they found.
     pub(crate) is_rehearsing: AtomicBool,
@@ -112,9 +105,7 @@ impl Link {
             is_checked: AtomicBool::new(false),
             history: Mutex::default(),
             history_changed: watch::Sender::default(),
-            unreported: Mutex::default(),
             initial_value: OnceLock::new(),
-            version_failure: OnceLock::new(),
             observer: OnceLock::new(),
             is_rehearsing: AtomicBool::new(false),
             fault: OnceLock::new(),
@@ -195,11 +186,6 @@ impl Link {
         }
     }
 
-    /// Returns why the replica has stopped, if a command's version is above this code's.
-    pub fn version_failure(&self) -> Option<&str> {
-        self.version_failure.get().map(String::as_str)
-    }
-
     /// Returns the initial state's status.
     pub fn initial(&self) -> Initial {
         self.status.borrow().initial.clone()
@@ -212,19 +198,6 @@ impl Link {
 
     pub(crate) fn initial_value(&self) -> Option<&[u8]> {
         self.initial_value.get()?.as_deref()
-    }
-
-    /// Queues a report about a skipped command. The status changes afterwards.
-    pub(crate) fn report(&self, index: Index, reason: impl FnOnce() -> String) {
-        let mut unreported = self.unreported.lock();
-        // The latest report stays, because it names the index to accept.
-        unreported.truncate(UNREPORTED_MAX - 1);
-        unreported.push((index, reason()));
-    }
-
-    /// Returns the skipped commands that have not been reported yet, with the reasons.
-    pub fn take_reports(&self) -> Vec<(Index, String)> {
-        std::mem::take(&mut self.unreported.lock())
     }
 
     /// Returns a channel that changes when there may be new [changes](Link::changes).

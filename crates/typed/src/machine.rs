@@ -14,7 +14,7 @@ use crate::ApplyContext;
 ///
 /// Values are encoded as MessagePack with field and variant names, so you can add enum variants, and fields that have a
 /// `#[serde(default)]`. Every release must decode the commands of all earlier ones: a node that cannot decode a
-/// committed command stops.
+/// committed command is suspended.
 ///
 /// Types use their human-readable form. Values that round-trip through `serde_json` also do here, including under
 /// `tag`, `untagged` and `flatten`, and so do `Some(None)`, `Some(Value::Null)` and maps with any keys. If a double

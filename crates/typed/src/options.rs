@@ -9,7 +9,7 @@ use coracle_core::Index;
 pub struct Options {
     /// Entries for which the application is not called.
     pub skips: BTreeSet<Index>,
-    /// Last index up to which undecodable commands may be compacted.
+    /// Last index up to which data that does not decode may be lost.
     pub accepted: Index,
     /// Whether the state is migrated without waiting for a command.
     pub migrates_early: bool,
@@ -42,9 +42,9 @@ macro_rules! option_setters {
 
         /// Makes replica comparisons treat every difference as a divergence. Set it on all nodes.
         ///
-        /// By default, a difference in sequence order is only a warning, because serde cannot tell a `Vec` from a
-        /// `HashSet` or a `BinaryHeap`. The same goes for the bytes in a custom or external snapshot. Map order never
-        /// matters.
+        /// By default, a difference in sequence order makes the verdict inconclusive, because serde cannot tell a `Vec`
+        /// from a `HashSet` or a `BinaryHeap`. The same goes for the bytes in a custom or external snapshot. With this
+        /// option it can suspend a replica, so the state must contain no such type. Map order never matters.
         #[must_use]
         pub fn compare_exactly(self) -> Self {
             self.configure(|options| options.is_exact = true)
@@ -79,9 +79,9 @@ macro_rules! option_setters {
             self.configure(|options| options.skips.extend([index]))
         }
 
-        /// Accepts losing the data up to `index` that this code has skipped: commands from before cluster format 15
-        /// that it cannot decode, fields that seem to have been renamed or added by a newer release, and an earlier
-        /// initial state. Until then, such data blocks log compaction or stops the node.
+        /// Accepts losing the data up to `index` that this code cannot use: commands from before cluster format 15 that
+        /// do not decode, fields that it does not know, and an earlier initial state. Otherwise, such data suspends the
+        /// replica. Set it on all nodes, or they diverge.
         #[must_use]
         pub fn accept_undecodable_up_to(self, index: $crate::internal::Index) -> Self {
             self.configure(|options| options.accepted = index)

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Snapshot row keys: one for the writer's `VERSION` (u32) and type name, and one for a recent command.
-const WRITER: &[u8] = b"N";
+pub(crate) const WRITER: &[u8] = b"N";
 const SAMPLE: &[u8] = b"L";
 const SAMPLE_BYTES_MAX: usize = 4096;
 

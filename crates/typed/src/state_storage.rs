@@ -4,12 +4,13 @@ use std::io::{Cursor, Read};
 
 use coracle_core::Index;
 use coracle_storage::StorageError;
+use coracle_tables::comparison::OrderHashes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     CustomSnapshot,
     codec::{Decoded, Encoding, Ignored, encode_comparable},
-    compare::{Dump, StateCopy},
+    compare::{Dump, StateCopy, order::order_hashes},
     related,
 };
 
@@ -26,6 +27,10 @@ pub(crate) trait StateStorage<M>: Send + Sync {
     fn load(&self, machine: &mut M, form: Form, state: &mut dyn Read) -> Result<Option<Ignored>, String>;
     fn trial(&self, machine: &M, form: Form) -> Trial;
     fn copy(&self, machine: &M, form: Form) -> Result<StateCopy, String>;
+    /// Returns the order of the sequences in each field, if the state has visible fields.
+    fn order_hashes(&self, _: &M) -> OrderHashes {
+        OrderHashes::new()
+    }
     /// Returns the serialized initial state, if it is known.
     fn initial(&self, machine: &M) -> Option<Vec<u8>>;
     /// Describes how two serialized initial states differ, apart from the order of their elements.
@@ -66,6 +71,10 @@ impl<M: Serialize + DeserializeOwned> StateStorage<M> for WithSerde {
 
     fn copy(&self, machine: &M, _: Form) -> Result<StateCopy, String> {
         encode_comparable(machine).map(StateCopy::Value)
+    }
+
+    fn order_hashes(&self, machine: &M) -> OrderHashes {
+        order_hashes(machine)
     }
 
     fn initial(&self, _: &M) -> Option<Vec<u8>> {

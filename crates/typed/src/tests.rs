@@ -1,5 +1,7 @@
 //! Tests of [`Typed`], driven directly with log entries.
 
+mod suspension;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -171,15 +173,19 @@ fn c20_versions_follow_members_and_never_fall_below_the_state() {
 }
 
 #[test]
-fn c20_only_a_checked_command_stops_the_replica() {
-    let mut machine = started::<1>();
-    let replies = apply(&mut machine, [Entry::command("raw bytes")]).unwrap();
-    assert!(machine.snapshot().is_ok());
-    assert_eq!(apply(&mut machine, [command_in(Legacy, 1, 1, "text")]).unwrap(), replies);
-    assert_eq!((replies, diary(&mut machine).len()), (vec![Response::Undecodable.encode()], 0));
-    assert!(matches!(machine.snapshot(), Err(StorageError::SnapshotRefused(_))));
-    let error = apply(&mut machine, [command(2, 1, "text")]).unwrap_err().to_string();
-    assert!(error.starts_with("cannot decode the command at index 5 as u64"), "{error}");
+fn c20_undecodable_command_suspends_the_replica_unless_it_was_unchecked_and_the_loss_is_accepted() {
+    let undecodable = [Response::Undecodable.encode()];
+    assert_eq!(apply(&mut started::<1>(), [Entry::command("raw bytes")]).unwrap(), undecodable);
+    for (encoding, accepted) in [(Legacy, 0), (Legacy, 3), (Lossless, 0), (Lossless, 3)] {
+        let mut machine = started::<1>().accept_undecodable_up_to(Index(accepted));
+        match apply(&mut machine, [command_in(encoding, 1, 1, "text")]) {
+            Ok(replies) => assert!((encoding, accepted) == (Legacy, 3) && replies == undecodable),
+            Err(StorageError::Suspended(why)) if (encoding, accepted) != (Legacy, 3) => {
+                assert!(why.starts_with("cannot decode the command at index 3 as u64"), "{why}");
+            }
+            Err(error) => panic!("unexpected {error:?}"),
+        }
+    }
 }
 
 #[test]
@@ -229,41 +235,6 @@ fn c26_entries_and_rows_of_format_19_do_not_appear_before_it() {
 }
 
 #[test]
-fn c20_field_from_a_newer_member_holds_the_log_or_stops_an_external_state() {
-    #[derive(Serialize, Deserialize)]
-    #[serde(tag = "type")]
-    enum Tagged {
-        Sale {
-            #[serde(default, alias = "cost")]
-            price: u8,
-        },
-    }
-    // Returns whether the log is held, or `None` if the replica stops.
-    let outcome = |is_external, announced, accepted, sale: &serde_json::Value| {
-        let mut ledger = Ledger::new(Link::new::<Diary<2>>(2), is_external);
-        ledger.configure(|options| options.accepted = Index(accepted));
-        for (index, entry) in (1..).zip(prelude().into_iter().chain([announce(2, announced), command(1, 1, sale)])) {
-            ledger.step::<Tagged>(Index(index), &entry).ok()?;
-        }
-        Some(ledger.check_snapshot().is_err())
-    };
-    let with_tip = |tip: Option<u8>| serde_json::json!({"type": "Sale", "price": 1, "tip": tip});
-    for (announced, accepted, sale, expected) in [
-        (3, 0, with_tip(Some(15)), [Some(true), None]),
-        (3, 0, with_tip(Some(0)), [Some(true), Some(false)]),
-        (3, 0, with_tip(None), [Some(false); 2]),
-        (3, 4, with_tip(Some(15)), [Some(false); 2]),
-        (3, 0, serde_json::json!({"type": "Sale", "cost": 1}), [Some(false); 2]),
-        // The default price must not hide the tip.
-        (3, 0, serde_json::json!({"type": "Sale", "tip": 15}), [Some(true), None]),
-        // This release has removed the field.
-        (2, 0, with_tip(Some(15)), [Some(false); 2]),
-    ] {
-        assert_eq!([false, true].map(|it| outcome(it, announced, accepted, &sale)), expected, "{sale}");
-    }
-}
-
-#[test]
 fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     let mut skipping = started::<1>().skip_entry(Index(3));
     let mut other = started::<1>();
@@ -282,22 +253,17 @@ fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     assert_eq!((other.rebuild(), other.wrong_since()), (Rebuild::WithEarlierSnapshots, Index(3)));
 }
 
-/// An external state does not replay the log, so the hold must be persisted in its records.
+/// An external state does not replay the log, so version 0.1.4 has recorded what it skipped.
 #[test]
-fn c20_stored_ledger_holds_the_log_until_the_loss_is_accepted() {
+fn c20_stored_ledger_with_skipped_data_is_unusable_until_the_loss_is_accepted() {
     let load = |rows| Ledger::load(Link::new::<Diary<1>>(1), rows, true).unwrap();
-    let mut ledger = load(Rows::new());
-    let mut rows = Rows::new();
-    let entries = prelude().into_iter().chain([1, 2].map(|sequence| command_in(Legacy, sequence, 1, "text")));
-    for (index, entry) in (1..).zip(entries) {
-        ledger.step::<u64>(Index(index), &entry).unwrap();
-    }
-    store(&mut ledger, &mut rows);
+    let mut rows = Rows::from([("z".into(), [3_u64, 4].map(u64::to_be_bytes).concat().into())]);
     let mut ledger = load(rows.clone());
-    for (accepted, compactable) in [(0, 2), (3, 3), (4, 9)] {
+    for accepted in [0, 3, 4] {
         ledger.configure(|options| options.accepted = Index(accepted));
         store(&mut ledger, &mut rows);
-        assert_eq!(load(rows.clone()).compactable(Index(9)), Index(compactable));
+        let checked = load(rows.clone()).check_earlier_loss();
+        assert_eq!(matches!(checked, Err(StorageError::Suspended(_))), accepted < 4, "{checked:?}");
     }
 }
 

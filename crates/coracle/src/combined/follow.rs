@@ -41,7 +41,8 @@ async fn step(main: &coracle_node::Node, store: &coracle_node::Node, followed: &
             None => store.transfer(None).await.ok().map(drop),
         };
     }
-    if next_change(&theirs.membership, &own).is_some() {
+    // A suspended replica cannot confirm the membership, so it leaves the change to the main group's leader.
+    if next_change(&theirs.membership, &own).is_some() && main.suspension().is_none() {
         let index = main.read_barrier().await.ok()?;
         main.wait_until_applied(main.id(), index, STEP_TIMEOUT).await.ok()?;
         let theirs = Some(main.raft_status()).filter(|status| status.membership_index <= status.commit_index)?;

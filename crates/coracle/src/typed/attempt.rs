@@ -44,6 +44,7 @@ impl From<RequestError> for FailedAttempt {
             RequestError::LowSpace => TypedError::Unavailable(error.to_string()),
             RequestError::TooLarge { max, got } => TypedError::TooLarge { max: max as u64, got: got as u64 },
             RequestError::Query(why) => TypedError::Query(why),
+            RequestError::Suspended(why) => TypedError::Failed(why),
             RequestError::SnapshotRefused(why) => TypedError::Codec(format!("cannot store the initial state: {why}")),
             _ => TypedError::Unknown("the leader changed, the node stopped or the request timed out".to_owned()),
         })

@@ -80,7 +80,7 @@ impl<M: Protocol> TypedHandle<M> {
                 tokio::select! {
                     biased;
                     _ = changed.changed() => {}
-                    _ = client.node().stopped() => return Err(client.stopped()),
+                    _ = client.node().suspended() => return Err(client.stopped()),
                 }
             }
         });

@@ -1,4 +1,4 @@
-//! The task that acts on a typed replica's status: it reports skipped commands, and proposes the node's version, skips,
+//! The task that acts on a typed replica's status: it proposes the node's version, skips,
 //! early migrations and the initial state.
 
 use std::{
@@ -45,11 +45,7 @@ pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> 
 async fn attempt(node: &WeakNode, link: &Weak<Link>) -> Option<Result<(), RequestError>> {
     let node = node.upgrade()?;
     let link = link.upgrade()?;
-    for (index, reason) in link.take_reports() {
-        tracing::error!(node = %node.id(), %index, "skipped a committed command: {reason}");
-        node.publish_event(NodeEvent::CommandSkipped { index, reason });
-    }
-    node.is_running().then_some(())?;
+    (node.is_running() && node.suspension().is_none()).then_some(())?;
     Some(propose(&node, &link).await)
 }
 
@@ -91,9 +87,9 @@ pub(crate) async fn catch_up(node: &Node) -> Result<(), RequestError> {
 /// `deadline`, which ends the wait for the members' versions.
 pub(super) async fn prepare(node: &Node, link: &Link, deadline: &OnceLock<Instant>) -> Result<(), RequestError> {
     catch_up(node).await?;
-    // Older replicas take an unknown field for a removed one until they know of this version.
+    // Other replicas need this version to tell a field that they have removed from one that was added.
     let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
-    if recorded.is_some_and(|version| version < link.supported()) {
+    if recorded.is_some_and(|version| version != link.supported()) {
         node.propose_unchecked(Command::Announce(node.id(), link.supported()).encode()).await?;
     }
     // A group that is in use stays in service while the background task stores its initial state.

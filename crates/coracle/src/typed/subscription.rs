@@ -93,7 +93,7 @@ fn ended(client: &TypedClient, error: SubscriptionError) -> TypedError {
         SubscriptionError::Compacted { requested, first_available } => {
             TypedError::Compacted { requested, first_available }
         }
-        SubscriptionError::Stopped => client.stopped(),
+        SubscriptionError::Stopped | SubscriptionError::Suspended(_) => client.stopped(),
         error => TypedError::Unavailable(error.to_string()),
     }
 }

@@ -7,6 +7,7 @@ mod new_cluster;
 mod releases;
 mod replies;
 mod states;
+mod suspension;
 mod time;
 
 use std::time::Duration;
@@ -198,7 +199,7 @@ async fn c20_new_commands_wait_for_the_end_of_a_rolling_upgrade() {
     cluster.reconfigure(counter::<1>);
     cluster.stop(2).await;
     let reason = match cluster.try_restart(2).await {
-        Ok(node) => node.stopped().await.to_string(),
+        Ok(node) => node.suspended().await.unwrap(),
         Err(error) => error.to_string(),
     };
     assert!(reason.contains("version 2, but this node supports up to 1; upgrade"), "{reason}");

@@ -22,6 +22,8 @@ pub(super) struct Applying {
     /// Index that a rebuilt state must reach before it serves again. [`Index::MAX`] while there is no state to apply to
     /// (C31).
     pub(super) required: Index,
+    /// Whether no state will follow before a restart (C20).
+    pub(super) is_suspended: bool,
 }
 
 impl Applying {
@@ -34,6 +36,7 @@ impl Applying {
             outstanding_bytes: 0,
             log_request: None,
             required: Index::ZERO,
+            is_suspended: false,
         }
     }
 

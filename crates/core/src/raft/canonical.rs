@@ -452,6 +452,8 @@ impl Persistence {
             last_write_nanos: _,
             is_slow,
             is_full,
+            // The model suspends no replica.
+            is_commit_due: _,
         } = self;
         let mut versions: Vec<u64> = writing.iter().map(|write| write.vote_version).collect();
         versions.extend(withheld.iter().map(|(version, _)| *version));
@@ -477,7 +479,9 @@ impl Write {
 
 impl Applying {
     fn canonical(&self, last_log_request: u64) -> impl Form {
-        let Applying { applied, flushed, sent, outstanding, outstanding_bytes, log_request, required } = self;
+        // The model suspends no replica.
+        let Applying { applied, flushed, sent, outstanding, outstanding_bytes, log_request, required, is_suspended: _ } =
+            self;
         let outstanding: Vec<_> = outstanding.iter().copied().collect();
         let request = log_request.map(|request| last_log_request - request);
         (*applied, *flushed, *sent, outstanding, *outstanding_bytes, request, (*required).max(*applied))

@@ -39,6 +39,8 @@ pub(super) struct Persistence {
     pub(super) is_slow: bool,
     /// Whether the pending write has found no space so far.
     pub(super) is_full: bool,
+    /// Whether the commit index needs a write of its own.
+    pub(super) is_commit_due: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -68,6 +70,7 @@ impl Persistence {
             last_write_nanos: 0,
             is_slow: false,
             is_full: false,
+            is_commit_due: false,
         }
     }
 
@@ -136,6 +139,7 @@ impl Persistence {
             || self.issued < last_index
             || self.truncate_from.is_some()
             || self.base.is_some()
+            || self.is_commit_due
     }
 }
 
@@ -159,6 +163,7 @@ impl Raft {
         p.issued = last_index;
         p.issued_base = p.base.as_ref().map_or(p.issued_base, |base| base.index);
         p.issued_version = p.vote_version;
+        p.is_commit_due = false;
         p.writing =
             Some(Write { ticket: p.last_ticket, vote_version: p.vote_version, last_index, issued_at: self.now });
         // The hard state of the same write shows whether more data is missing.

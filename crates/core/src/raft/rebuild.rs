@@ -27,6 +27,16 @@ impl Raft {
         self.outputs.dirty = Dirty::Everything;
     }
 
+    /// Gives up the state until the next start. Like after [`abandon_state`](Raft::abandon_state), the node still votes
+    /// and acknowledges. It also stores the leader's snapshots, without installing them.
+    pub fn suspend_state(&mut self, now: Time) {
+        let Applying { applied, flushed, .. } = self.applying;
+        self.abandon_state(now);
+        self.applying = Applying { flushed, required: Index::MAX, is_suspended: true, ..Applying::new(applied) };
+        // The next start must replay up to the same entry, even without a leader.
+        self.persistence.is_commit_due = true;
+    }
+
     /// Resumes with a new state that is durable up to `applied`. The state is considered behind until it reaches
     /// `required`.
     ///

@@ -32,6 +32,11 @@ impl Raft {
         self.applying.applied < self.log.base().index && self.installing.is_none() && !self.is_state_abandoned()
     }
 
+    /// Returns whether the state is about to be reset, which may discard stored snapshots.
+    fn awaits_reset(&self) -> bool {
+        self.is_state_abandoned() && !self.applying.is_suspended
+    }
+
     /// Returns whether a complete snapshot is about to replace the state.
     pub fn is_installing(&self) -> bool {
         self.installing.is_some()
@@ -54,7 +59,8 @@ impl Raft {
         if index <= self.applying.applied {
             return false;
         }
-        let is_state_behind = self.applying.applied < self.log.base().index || self.is_damaged_up_to(meta);
+        let lacks_entries = self.applying.applied < self.log.base().index && !self.applying.is_suspended;
+        let is_state_behind = lacks_entries || self.is_damaged_up_to(meta);
         if is_state_behind { index >= self.log.base().index } else { !self.keeps_log(meta) }
     }
 
@@ -69,7 +75,7 @@ impl Raft {
         if self.contradicts_committed(meta.last_included_index, meta.last_included_term) {
             return self.on_contradiction(from, "a snapshot that conflicts with committed entries");
         }
-        if self.is_state_abandoned() {
+        if self.awaits_reset() {
             // The leader sends the piece again.
             return;
         }
@@ -105,7 +111,7 @@ impl Raft {
     pub(super) fn on_snapshot_received(&mut self, meta: Box<SnapshotMeta>) {
         // More entries may have been committed since the first piece arrived.
         let is_contradicted = self.contradicts_committed(meta.last_included_index, meta.last_included_term);
-        let is_busy = self.installing.is_some() || self.is_state_abandoned() || self.withdrawal.is_some();
+        let is_busy = self.installing.is_some() || self.awaits_reset() || self.withdrawal.is_some();
         if self.is_leader() || is_busy || !self.needs(&meta) || is_contradicted {
             return self.request_ack();
         }
@@ -119,6 +125,10 @@ impl Raft {
             }
         }
         self.verify_up_to(meta.last_included_index);
+        if self.applying.is_suspended {
+            // The next start installs the snapshot.
+            return;
+        }
         self.installing = Some(Installing { meta, is_started: false });
         // A candidate without a state now waits for this one.
         self.role = RoleState::Follower;

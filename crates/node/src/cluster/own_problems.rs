@@ -76,6 +76,11 @@ impl SharedNodeState {
     }
 
     fn state_fault(&self, status: &Status, stalled_seconds: Option<u64>) -> Option<Problem> {
+        if let Some(reason) = self.suspension.get() {
+            let cause = format!("this node's replica is suspended: {reason}");
+            let step = "Until then, send requests to other nodes. This one still votes, and its log keeps growing.";
+            return Some(Problem::critical(ProblemKind::Suspended, cause, step));
+        }
         if status.is_state_behind {
             let cause = "this node is rebuilding its state or waiting for a snapshot from the leader";
             let step = "Keep the other nodes running until it has caught up.";

@@ -16,6 +16,7 @@ pub(crate) enum Tag {
     OutdatedRecord = 0xa9,
     Addresses = 0xaa,
     Replace = 0xab,
+    HashDetails = 0xac,
 }
 
 impl Tag {

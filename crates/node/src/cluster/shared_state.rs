@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
 };
 
+use bytes::Bytes;
 use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term, Withdrawal};
 use coracle_replica::Founder;
 use coracle_storage::MachineId;
@@ -68,6 +69,10 @@ pub(crate) struct SharedNodeState {
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     pub(crate) withdrawal: OnceLock<Withdrawal>,
+    /// Why the state machine has suspended the replica. It is set before the status shows the state as behind.
+    pub(crate) suspension: Arc<OnceLock<String>>,
+    /// The details of this replica's last hash, which other members may ask for (C29).
+    pub(crate) hash_details: Mutex<Bytes>,
     /// The group's companion, once that has started.
     pub(crate) companion: OnceLock<Weak<SharedNodeState>>,
     /// The reason that the group's companion has stopped, which stops this group too.
@@ -164,6 +169,8 @@ impl SharedNodeState {
             majority_room: watch::Sender::new(u64::MAX),
             fatal: OnceLock::new(),
             withdrawal: OnceLock::new(),
+            suspension: Arc::default(),
+            hash_details: Mutex::default(),
             companion: OnceLock::new(),
             companion_failure: OnceLock::new(),
             is_served: false.into(),

@@ -166,7 +166,7 @@ impl EventLoop {
                 Err(error) => Err(error),
                 Ok(_) if pending.waiter.is_abandoned() => continue,
                 // The state machine may have failed after the barrier, in the middle of an entry.
-                Ok(_) if self.failure.is_some() || self.replica.state_damage().is_some() => self.refusal(),
+                Ok(_) if self.is_state_unusable() => self.refusal(),
                 Ok(index) => match self.storage.run_state(StateEffect::Query { request, query }) {
                     Some(Completion::Answered { answer, .. }) => Ok(Reply { data: answer, index }),
                     // The state machine has failed, which stops the replica or starts a rebuild.
@@ -188,8 +188,15 @@ impl EventLoop {
         }
     }
 
+    fn is_state_unusable(&self) -> bool {
+        self.failure.is_some() || self.replica.state_damage().is_some() || self.replica.suspension().is_some()
+    }
+
     /// Returns the outcome for a query after the state machine has failed.
     fn refusal(&self) -> Outcome {
+        if let Some(reason) = self.replica.suspension() {
+            return Err(RequestError::Suspended(reason.to_owned()));
+        }
         let reason = if self.failure.is_some() { RejectReason::Stopped } else { self.replica.redirection() };
         Err(RequestError::Rejected(reason))
     }

@@ -1,11 +1,15 @@
-//! The event loop's part in rebuilding a damaged state (C31): polling for damage, and reporting the rebuild.
+//! The event loop's part when the state is unusable: polling for damage, and reporting a rebuild (C31) or a
+//! suspension (C20).
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use coracle_core::{Index, Time};
-use coracle_replica::RequestError;
+use coracle_replica::{Completion, Input, RequestError};
 
-use crate::{event_loop::EventLoop, observe::measurements::count};
+use crate::{
+    event_loop::EventLoop,
+    observe::{event::NodeEvent, measurements::count},
+};
 
 /// Interval between polls for damage that the state machine found in the background.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +39,21 @@ impl EventLoop {
         for pending in self.reads.take_running() {
             self.finish(now, pending, Err(rejection.clone()));
         }
+    }
+
+    /// Suspends the replica, and reports that once.
+    pub(crate) fn suspend(&mut self, now: Time, reason: String) {
+        if self.state.suspension.set(reason.clone()).is_err() {
+            return;
+        }
+        tracing::error!("suspended this replica, which keeps voting but serves no requests: {reason}");
+        self.state.meter.is_rebuilding.store(false, Relaxed);
+        self.replica.handle(now, Input::Done(Completion::Suspended { reason: reason.clone() }));
+        for pending in self.reads.take_running() {
+            self.finish(now, pending, Err(RequestError::Suspended(reason.clone())));
+        }
+        self.publish(now);
+        self.emit(NodeEvent::Suspended { reason });
     }
 
     pub(crate) fn report_rebuilt_state(&self, index: Index) {

@@ -203,13 +203,14 @@ fn observation(event: &NodeEvent) -> Observation {
         NodeEvent::Replica(Event::SnapshotInstalled { index }) => Observation::SnapshotInstalled { index: *index },
         NodeEvent::Copied
         | NodeEvent::SnapshotRefused { .. }
-        | NodeEvent::CommandSkipped { .. }
+        | NodeEvent::Suspended { .. }
         | NodeEvent::Replica(Event::Irreparable { .. } | Event::Withdrew(_)) => Observation::Error(event.clone()),
         NodeEvent::Removed
         | NodeEvent::ReplacingMember { .. }
         | NodeEvent::QuorumLost
         | NodeEvent::SnapshotGivenUp { .. }
         | NodeEvent::StateFailing(_)
+        | NodeEvent::ComparisonInconclusive { .. }
         | NodeEvent::StateRefused { .. }
         | NodeEvent::Replica(
             Event::ChangeCalledOff(_)

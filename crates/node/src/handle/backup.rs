@@ -1,6 +1,6 @@
 //! Access to a node's snapshots, from which the `coracle` crate makes backups.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index, RejectReason, SnapshotMeta, Withdrawal};
@@ -60,7 +60,8 @@ impl Node {
     /// Returns a reader for this node's snapshots.
     #[doc(hidden)]
     pub fn stored_snapshots(&self) -> StoredSnapshots {
-        StoredSnapshots { store: self.shared.store.clone(), group: self.shared.state.group() }
+        let state = &self.shared.state;
+        StoredSnapshots { store: self.shared.store.clone(), group: state.group(), suspension: state.suspension.clone() }
     }
 }
 
@@ -70,6 +71,7 @@ impl Node {
 pub struct StoredSnapshots {
     store: Arc<StoreInfo>,
     group: GroupId,
+    suspension: Arc<OnceLock<String>>,
 }
 
 impl StoredSnapshots {
@@ -84,6 +86,9 @@ impl StoredSnapshots {
     }
 
     fn open(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        if let Some(reason) = self.suspension.get() {
+            return Err(StorageError::Suspended(reason.clone()));
+        }
         let store = self.store.store().ok_or_else(|| StorageError::Stopped("the node was shut down".to_owned()))?;
         store.snapshots(self.group)
     }

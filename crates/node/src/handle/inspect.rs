@@ -106,6 +106,24 @@ impl Node {
         self.shared.state_time.application_failure()
     }
 
+    /// Returns why the state machine has suspended this replica, if it has: this release would lose data, or a majority
+    /// has contradicted its state. The text names the index and the remedy.
+    ///
+    /// A suspended replica applies nothing, and fails all commands, queries, snapshots and backups. It still stores
+    /// entries and votes, so the other members keep their quorum. Only a restart ends a suspension.
+    pub fn suspension(&self) -> Option<String> {
+        self.shared.state.suspension.get().cloned()
+    }
+
+    /// Waits until this replica is [suspended](Node::suspension), and returns the reason. Returns `None` once the node
+    /// has stopped without that.
+    pub async fn suspended(&self) -> Option<String> {
+        let mut status = self.shared.status.clone();
+        // The channel closes when the node stops.
+        let _ = status.wait_for(|_| self.shared.state.suspension.get().is_some()).await;
+        self.suspension()
+    }
+
     /// Returns whether the node is rebuilding a damaged state.
     #[doc(hidden)]
     pub fn is_rebuilding(&self) -> bool {

@@ -6,7 +6,7 @@ use std::{
     fmt,
     future::poll_fn,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
     vec,
 };
@@ -58,6 +58,9 @@ pub enum SubscriptionError {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
+    /// The replica is [suspended](Node::suspension) for this reason.
+    #[error("this replica is suspended: {0}")]
+    Suspended(String),
 }
 
 impl Node {
@@ -112,6 +115,7 @@ impl Node {
             runtime: self.shared.runtime.clone(),
             status: self.shared.status.clone(),
             applied: self.shared.state.applied.subscribe(),
+            suspension: self.shared.state.suspension.clone(),
             next,
         }
     }
@@ -195,6 +199,7 @@ struct Reader {
     status: watch::Receiver<Arc<Status>>,
     /// More recent than the status, but only updated while it has receivers.
     applied: watch::Receiver<Index>,
+    suspension: Arc<OnceLock<String>>,
     next: Index,
 }
 
@@ -237,6 +242,9 @@ impl Reader {
         loop {
             self.status.has_changed().map_err(|_| SubscriptionError::Stopped)?;
             let status = self.status.borrow_and_update().clone();
+            if let Some(reason) = self.suspension.get() {
+                return Err(SubscriptionError::Suspended(reason.clone()));
+            }
             if status.base_index >= self.next {
                 let first_available = status.base_index.next();
                 return Err(SubscriptionError::Compacted { requested: self.next, first_available });

@@ -90,7 +90,7 @@ impl StateRunner {
         if let StateEffect::Query { request, query } = &effect
             && self.external.is_some()
         {
-            return self.query_external(*request, query);
+            return self.worker.suspension().or_else(|| self.query_external(*request, query));
         }
         let work = match effect {
             StateEffect::Query { request, query } => match self.worker.begin_query(request, query) {
@@ -152,7 +152,8 @@ impl Worker<StateEffect> for StateRunner {
 
     /// Flushes the state, so that the next start has fewer entries to replay.
     fn finish(&mut self) {
-        let is_unusable = self.has_failed || self.is_damaged() || self.inbox.has_crashed();
+        let is_unusable =
+            self.has_failed || self.is_damaged() || self.worker.suspension().is_some() || self.inbox.has_crashed();
         let machine = self.worker.machine();
         if is_unusable || !machine.is_durable() {
             return;

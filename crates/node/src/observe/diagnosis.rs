@@ -113,6 +113,8 @@ pub enum ProblemKind {
     DiskFull,
     /// A log write has not completed for a long time.
     StorageStalled,
+    /// The state machine has [suspended](crate::Node::suspension) the replica.
+    Suspended,
     /// The state is being rebuilt, or is waiting for a snapshot.
     StateBehind,
     /// The cluster has accepted the node, but the leader has not connected to it.
@@ -179,6 +181,7 @@ impl ProblemKind {
             ProblemKind::Certificate => "certificate",
             ProblemKind::DiskFull => "disk-full",
             ProblemKind::StorageStalled => "storage-stalled",
+            ProblemKind::Suspended => "suspended",
             ProblemKind::StateBehind => "state-behind",
             ProblemKind::Joining => "joining",
             ProblemKind::NoLeader => "no-leader",

@@ -36,12 +36,14 @@ pub enum NodeEvent {
         /// The cause, and how to fix it.
         reason: String,
     },
-    /// A typed state machine has skipped a committed command from before cluster format 15, because it cannot decode
-    /// it. The log is not compacted past the command until the application accepts that.
-    CommandSkipped {
-        /// The command's log index.
-        index: Index,
+    /// The state machine has [suspended](crate::Node::suspension) this replica.
+    Suspended {
         /// The cause, and how to fix it.
+        reason: String,
+    },
+    /// A replica comparison has found differences that may be harmless, such as the order of a sequence.
+    ComparisonInconclusive {
+        /// The differences.
         reason: String,
     },
     /// A call to the [external state](crate::ExternalState) failed and is being retried. No further entries are applied

@@ -11770,7 +11770,7 @@ pub struct Comparison {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
     /// `agreed`, `incomplete`, `rebuilding`, `deferred`, `unconfirmed`, `rebuild-failed` or `no-majority`, or
-    /// `diverged` for a typed state machine.
+    /// `diverged` or `inconclusive` for a typed state machine.
     #[prost(string, tag = "2")]
     pub verdict: ::prost::alloc::string::String,
     /// One result per member.
@@ -11779,6 +11779,9 @@ pub struct Comparison {
     /// Members that have diverged and not matched a majority since. Any entry should raise an alert.
     #[prost(fixed64, repeated, tag = "4")]
     pub suspects: ::prost::alloc::vec::Vec<u64>,
+    /// The fields whose order made the verdict `inconclusive`. Only set for a caller that waits for this revision.
+    #[prost(string, repeated, tag = "5")]
+    pub reordered_fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One member's result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

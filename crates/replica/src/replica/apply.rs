@@ -66,8 +66,11 @@ impl Replica {
         self.compaction.mark_due();
     }
 
-    /// Returns whether the state lacks entries that were compacted (C7), or is being rebuilt (C31).
+    /// Returns whether the state lacks entries that were compacted (C7), is being rebuilt (C31), or is suspended.
     pub(super) fn is_behind_log(&self) -> bool {
-        self.receiving.is_installing() || self.is_rebuilding() || self.submitted_index() < self.compaction.base_index
+        self.receiving.is_installing()
+            || self.is_rebuilding()
+            || self.suspension.is_some()
+            || self.submitted_index() < self.compaction.base_index
     }
 }

@@ -16,6 +16,7 @@
 //! | `pinned.rs` | States that are pinned for those snapshots |
 //! | `receive.rs` | Snapshots that are received from the leader |
 //! | `rebuild.rs` | Replacing a damaged state |
+//! | `suspend.rs` | Running without a state, until the next start |
 //! | `scrub.rs` | Background checks of the stored log and snapshot |
 //! | `change.rs` | Requests of operators: membership changes, and snapshots |
 //! | `format.rs` | Upgrade of the group to a later cluster format |
@@ -47,6 +48,7 @@ mod reserve;
 mod scrub;
 mod send;
 mod shrink;
+mod suspend;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -117,6 +119,8 @@ pub struct Replica {
     wall: wall_time::WallTimes,
     reserve: reserve::Reserve,
     rebuilding: Rebuilding,
+    /// Why the state machine has suspended this replica.
+    suspension: Option<String>,
     scrub: Scrub,
     rest: hibernation::Rest,
 }
@@ -189,6 +193,7 @@ impl Replica {
             wall: wall_time::WallTimes::default(),
             reserve: reserve::Reserve::default(),
             rebuilding: Rebuilding::default(),
+            suspension: None,
             scrub: Scrub::default(),
             rest: hibernation::Rest::default(),
             options,
@@ -203,6 +208,9 @@ impl Replica {
         self.is_drained &= matches!(input, Input::Done(Completion::Answered { .. })) && !self.is_delay_over();
         if self.is_stopped {
             return self.handle_stopped(input);
+        }
+        if self.suspension.is_some() && self.rejects_while_suspended(&input) {
+            return;
         }
         if matches!(input, Input::Transfer { .. } | Input::Weaken { .. }) {
             self.propose_delayed();
@@ -386,6 +394,7 @@ impl Replica {
             // The leader sends the chunk again.
             Completion::SnapshotNotStored { .. } => self.receiving.chunk_done(),
             Completion::SnapshotInstalled { applied } => self.on_snapshot_installed(applied),
+            Completion::Suspended { reason } => self.suspend(reason),
             // The core reports the outcomes of its proposals before it stops the replica.
             Completion::Failed { is_log: true, .. } => self.step_core(RaftInput::PersistFailed),
             Completion::Failed { what, is_log: false, .. } => self.stop(None, what),
@@ -510,7 +519,7 @@ impl Replica {
         self.effects.late.retain(|effect| matches!(effect, Effect::Reply { .. } | Effect::Event(_)));
         self.stop_proposals();
         self.abort_forwards();
-        self.reject_reads(RejectReason::Stopped);
+        self.reject_reads(&RequestError::Rejected(RejectReason::Stopped));
         self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Stopped));
         // A stopped replica sends nothing to its peers.
         self.forward_responses = ForwardResponses::default();

@@ -155,7 +155,7 @@ impl Replica {
             if matches!(reason, RejectReason::NotLeader { .. }) && self.now < query.deadline {
                 returned.push(query);
             } else {
-                self.fail_query(query, reason);
+                self.fail_query(query, RequestError::Rejected(reason));
             }
         }
         if !returned.is_empty() {
@@ -194,9 +194,9 @@ impl Replica {
         }
     }
 
-    fn fail_query(&mut self, query: Query, reason: RejectReason) {
+    fn fail_query(&mut self, query: Query, error: RequestError) {
         self.requests.release(query.query.len());
-        self.reply(query.request, Err(RequestError::Rejected(reason)));
+        self.reply(query.request, Err(error));
     }
 
     /// Rejects queries that found no leader in time.
@@ -207,7 +207,7 @@ impl Replica {
         }
         while let Some(query) = pop_front_if(&mut self.reads.waiting, |query| query.deadline <= now) {
             let reason = self.no_leader_reason();
-            self.fail_query(query, reason);
+            self.fail_query(query, RequestError::Rejected(reason));
         }
         self.expire_ready();
     }
@@ -225,7 +225,7 @@ impl Replica {
             !queries.is_empty()
         });
         for query in expired {
-            self.fail_query(query, RejectReason::NoQuorum);
+            self.fail_query(query, RequestError::Rejected(RejectReason::NoQuorum));
         }
     }
 
@@ -238,15 +238,15 @@ impl Replica {
     }
 
     /// Rejects all queries. A query never has an effect, so none has an unknown outcome.
-    pub(super) fn reject_reads(&mut self, reason: RejectReason) {
+    pub(super) fn reject_reads(&mut self, error: &RequestError) {
         while let Some(query) = self.reads.waiting.pop_front().or_else(|| self.reads.in_core.pop_front()) {
-            self.fail_query(query, reason);
+            self.fail_query(query, error.clone());
         }
         for query in std::mem::take(&mut self.reads.ready).into_values().flatten() {
-            self.fail_query(query, reason);
+            self.fail_query(query, error.clone());
         }
         while let Some((request, _)) = self.reads.running.pop_front() {
-            self.reply(request, Err(RequestError::Rejected(reason)));
+            self.reply(request, Err(error.clone()));
         }
     }
 }

@@ -54,6 +54,13 @@ enum Phase {
     CatchingUp { required: Index, give_up_at: Time },
 }
 
+impl Rebuilding {
+    /// Ends a rebuild that cannot finish, because the new state has suspended the replica.
+    pub(super) fn cancel(&mut self) {
+        self.phase = Phase::Healthy;
+    }
+}
+
 impl Replica {
     /// Lets the replica rebuild a damaged state instead of stopping. `health` comes from
     /// [`StateWorker::health`](crate::StateWorker::health).
@@ -82,7 +89,7 @@ impl Replica {
     }
 
     fn is_state_abandoned(&self) -> bool {
-        matches!(self.rebuilding.phase, Phase::Draining { .. } | Phase::Resetting)
+        matches!(self.rebuilding.phase, Phase::Draining { .. } | Phase::Resetting) || self.suspension.is_some()
     }
 
     /// Returns the rejection for queries during a rebuild, which makes clients retry on another node.
@@ -137,20 +144,9 @@ impl Replica {
         rebuilding.phase = Phase::Draining { reset_at: self.now };
         rebuilding.damage = cause.map(Cause::describe).unwrap_or_default();
         self.raft.abandon_state(self.now);
-        self.core_idle = None;
-        self.effects.late.retain(|effect| match effect {
-            Effect::State(_) => false,
-            Effect::Send(message) => !matches!(message.body, Body::InstallSnapshot(_)),
-            _ => true,
-        });
         self.applying = Applying::new(Applied::default());
-        self.receiving.abort_install();
-        self.compaction.restart(None);
-        for peer in self.raft.status().peers {
-            self.fail_transfer(peer.id);
-        }
-        self.stop_sending();
-        self.reject_reads(self.redirection());
+        self.end_state_work();
+        self.reject_reads(&RequestError::Rejected(self.redirection()));
         self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Busy));
         if self.rebuilding.attempts > ATTEMPTS_MAX {
             return self.give_up(&format!(
@@ -161,9 +157,25 @@ impl Replica {
         self.effects.late.push_back(Effect::Event(event));
     }
 
+    /// Drops the work that is queued for the state, and stops sending its snapshots.
+    pub(super) fn end_state_work(&mut self) {
+        self.core_idle = None;
+        self.effects.late.retain(|effect| match effect {
+            Effect::State(_) => false,
+            Effect::Send(message) => !matches!(message.body, Body::InstallSnapshot(_)),
+            _ => true,
+        });
+        self.receiving.abort_install();
+        self.compaction.restart(None);
+        for peer in self.raft.status().peers {
+            self.fail_transfer(peer.id);
+        }
+        self.stop_sending();
+    }
+
     /// Takes the next step of the rebuild in progress.
     pub(super) fn advance_rebuild(&mut self) {
-        if !self.is_rebuilding() {
+        if !self.is_rebuilding() && self.suspension.is_none() {
             return;
         }
         // Replies to committed commands would have to wait for the whole rebuild.

@@ -70,6 +70,10 @@ impl Replica {
         self.receiving.chunk_done();
         let content = meta.content;
         self.step_core(RaftInput::SnapshotStored { from, term, content, offset, done: whole });
+        if whole && self.suspension().is_some() {
+            // The worker only deletes the older snapshots.
+            self.effects.late.push_back(Effect::State(StateEffect::InstallSnapshot { meta: meta.clone() }));
+        }
         if whole {
             self.step_core(RaftInput::SnapshotReceived { meta });
         }

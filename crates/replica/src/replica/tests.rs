@@ -22,6 +22,7 @@ mod rebuild;
 mod reserve;
 mod scrub;
 mod snapshot_races;
+mod suspension;
 mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);

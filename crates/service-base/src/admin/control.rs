@@ -46,6 +46,8 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error>;
     /// Returns the latest completed replica comparison.
     fn last_comparison(&self) -> Option<Comparison>;
+    /// Asks the members for the fields that have made a comparison inconclusive.
+    async fn name_reordered_fields(&self, _: &mut Comparison) {}
     /// Returns whether the key-value store beside a typed state machine has yet to finish its comparison.
     async fn is_store_comparing(&self) -> Result<bool, Error> {
         Ok(false)

@@ -28,7 +28,7 @@ use coracle::{
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
     core::{CallOff, CalledOff, Index, MemberRole, MembershipChange, NodeId, RejectReason, Term},
-    internal::{OtherGroups, StoreState, is_store_comparing},
+    internal::{OtherGroups, StoreState, is_store_comparing, name_reordered_fields},
     level::{Error, ReadAt, Revision, machine::Comparison},
     storage::{Durability, SnapshotSource},
     transport::Address,
@@ -203,6 +203,10 @@ impl NodeControl for LocalNode {
 
     fn last_comparison(&self) -> Option<Comparison> {
         self.node.last_comparison()
+    }
+
+    async fn name_reordered_fields(&self, comparison: &mut Comparison) {
+        name_reordered_fields(&self.node, comparison).await;
     }
 
     async fn is_store_comparing(&self) -> Result<bool, Error> {

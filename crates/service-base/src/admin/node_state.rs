@@ -42,7 +42,7 @@ pub fn problem(status: &StatusResponse) -> Option<String> {
                 .to_owned(),
         ),
         ("", 0) if status.is_state_behind => Some(
-            "the state machine is corrupt or behind the start of the log; reads are unavailable while the node replays its log or waits for a snapshot from the leader".to_owned(),
+            "the state machine is corrupt or behind the start of the log; reads are unavailable while the node replays its log, waits for a snapshot from the leader, or is suspended".to_owned(),
         ),
         ("", 0) => None,
         ("", missing) => Some(match status.lost_entry {

@@ -65,6 +65,8 @@ fn problem(event: &NodeEvent) -> String {
         NodeEvent::Replica(Event::CatchUpAbandoned { peer, .. }) => {
             format!("cannot keep its log until {peer} has caught up, and has to send another snapshot")
         }
+        NodeEvent::Suspended { reason } => format!("suspended its replica: {reason}"),
+        NodeEvent::ComparisonInconclusive { reason } => format!("found that {reason}"),
         NodeEvent::QuorumLost => "lost the quorum and is rejecting writes".to_owned(),
         NodeEvent::Removed => "was removed from the cluster".to_owned(),
         NodeEvent::Copied => "found another process with its node ID".to_owned(),

@@ -26,7 +26,11 @@ impl Verification for ClusterService {
         if awaited > 0 && self.node.is_store_comparing().await.map_err(to_status)? {
             return Ok(Response::new(pb::LatestComparisonResponse { comparison: None }));
         }
-        let comparison = self.node.last_comparison().map(to_wire);
+        let mut comparison = self.node.last_comparison();
+        if let Some(finished) = comparison.as_mut().filter(|latest| (1..=latest.revision.0).contains(&awaited)) {
+            self.node.name_reordered_fields(finished).await;
+        }
+        let comparison = comparison.map(to_wire);
         let is_pending = comparison.as_ref().map_or(0, |latest| latest.revision) < awaited;
         let status = self.node.status();
         if is_pending && (status.leader_id.is_none() || status.is_state_behind) {
@@ -50,5 +54,6 @@ fn to_wire(comparison: Comparison) -> pb::Comparison {
         verdict: comparison.verdict.name().to_owned(),
         replicas: comparison.replicas.iter().map(replica).collect(),
         suspects: comparison.suspects,
+        reordered_fields: comparison.reordered_fields,
     }
 }

@@ -8,6 +8,8 @@ mod tests;
 #[cfg(test)]
 mod typed_tests;
 #[cfg(test)]
+mod verdict_tests;
+#[cfg(test)]
 mod worker_tests;
 
 use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};

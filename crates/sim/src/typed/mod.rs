@@ -49,6 +49,7 @@ pub struct TypedWorkload<M: Protocol> {
     links: RefCell<BTreeMap<NodeId, Arc<Link>>>,
     latest: RefCell<Option<Arc<Link>>>,
     audit: Audit,
+    allows_suspension: bool,
     session: Option<SessionId>,
     /// The requests in progress, by client. An operation's ID is its client.
     pending: BTreeMap<usize, Pending<M>>,
@@ -96,6 +97,7 @@ impl<M: Protocol> TypedWorkload<M> {
             links: RefCell::default(),
             latest: RefCell::default(),
             audit: Audit::default(),
+            allows_suspension: false,
             session: None,
             pending: BTreeMap::new(),
             sequence: 0,
@@ -123,6 +125,11 @@ impl<M: Protocol> TypedWorkload<M> {
     pub fn upgrading_from<S: StateMachine + 'static>(mut self, open_old: impl Fn() -> S + 'static) -> TypedWorkload<M> {
         self.open_old = Some(Box::new(move || Box::new(open_old())));
         self
+    }
+
+    /// Lets the old release suspend its replicas until they are upgraded. By default, a suspension fails the run.
+    pub fn allowing_suspension(self) -> TypedWorkload<M> {
+        TypedWorkload { allows_suspension: true, ..self }
     }
 
     /// Sets a function that checks a run's history and describes any error. Requests are listed in the order in which
@@ -213,6 +220,10 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
 
     fn comparisons(&self) -> Option<ComparisonFeed> {
         self.latest.borrow().as_ref().map(|link| link.comparisons().clone())
+    }
+
+    fn allows_suspension(&self) -> bool {
+        self.allows_suspension
     }
 
     /// The last client stands for the nodes' own tasks, which work even while all others wait for a skip.

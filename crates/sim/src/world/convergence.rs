@@ -69,6 +69,7 @@ impl World {
 
     /// Checks whether the group has converged. Returns true when the run has ended without a violation.
     pub(super) fn check_convergence(&mut self) -> Result<bool, Violation> {
+        self.deploy_to_suspended()?;
         let missing = self.advance_outage()?.or_else(|| self.missing()).or_else(|| self.remove_lost_members());
         let missing = missing.or_else(|| self.missing_format_upgrade()).or_else(|| self.missing_repair());
         let missing = match missing.or_else(|| self.missing_preferred_leader()) {

@@ -324,7 +324,9 @@ impl World {
                 applied = run.last();
             }
         }
-        if let StateEffect::InstallSnapshot { meta } = &effect {
+        if let StateEffect::InstallSnapshot { meta } = &effect
+            && running.state.suspension().is_none()
+        {
             this.disk.log.durable(|log| check::check_install(node, meta.last_included_index, log))?;
             self.report.snapshots_installed += 1;
             this.has_installed = true;
@@ -356,6 +358,12 @@ impl World {
             // The worker has stopped, so all later work is dropped.
             self.input(node, Input::Done(failed));
             return Ok(());
+        }
+        if let Some(Completion::Suspended { reason }) = &completion {
+            if !self.clients.workload.allows_suspension() {
+                return self.fatal(node, reason);
+            }
+            self.report.milestones.count("a suspended replica refused work");
         }
         self.nodes[node].disk.sync_replacement();
         self.check_state_time(node)?;

@@ -1,9 +1,9 @@
-//! Damage to the key-value data of a running node, which then rebuilds its state (C31).
+//! Damage to the key-value data of a running node, which then rebuilds its state (C31), and suspended replicas (C20).
 
 use coracle_core::Rng;
 use coracle_replica::StateHealth;
 
-use super::{World, node::Running};
+use super::{Checked, World, node::Running};
 use crate::disk::{GROUP, KvDamage};
 
 /// Probability that another fault comes with damage to a state.
@@ -27,6 +27,19 @@ impl World {
         self.wake(node, self.now);
     }
 
+    /// Restarts the suspended nodes with the current release, as an operator would.
+    pub(super) fn deploy_to_suspended(&mut self) -> Checked {
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].running.as_ref().is_some_and(|running| running.replica.suspension().is_some()) {
+                self.crash(node)?;
+                if self.nodes[node].running.is_none() {
+                    self.start(node)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Notes that a node whose state was damaged has a usable state again.
     pub(super) fn note_rebuild(&mut self, node: usize) {
         let this = &mut self.nodes[node];
@@ -38,8 +51,9 @@ impl World {
 }
 
 impl Running {
-    /// Returns whether the state machine has reported damage and was not reset yet. Its contents mean nothing then.
+    /// Returns whether the state machine has suspended its replica, or has reported damage and was not reset yet. Its
+    /// contents mean nothing then.
     pub(super) fn is_state_damaged(&self) -> bool {
-        self.state.health().is_some_and(StateHealth::is_damaged)
+        self.state.health().is_some_and(StateHealth::is_damaged) || self.state.suspension().is_some()
     }
 }

@@ -1,19 +1,22 @@
 //! Replica comparison for state machines that keep their data elsewhere, and are never rebuilt after a verdict.
 
 use bytes::Bytes;
-use coracle_core::{Index, LogTime};
+use coracle_core::{Index, LogTime, NodeId};
 
 use super::{
-    ComparisonFeed, Message, Rounds, StateHash, is_comparison,
+    ComparisonFeed, Message, Rounds, Standing, StateHash, is_comparison,
     protocol::{Policy, Trigger},
 };
 
 const VERSION: u8 = 1;
+/// The state copy ID in the reports of a replica that a verdict suspends. Releases up to 0.1.4 report 0 and keep
+/// running, so their log may contain verdicts against any number of replicas that have long since recovered.
+const SUSPENDABLE_COPY: u64 = 1;
 
 /// The replicated comparison table for such a state machine.
 ///
 /// Only a digest's high 64 bits decide the verdict. The low bits may also cover details on which correct replicas can
-/// differ, and only cause a [warning](super::Comparison::differs_in_order).
+/// differ, and only make it [inconclusive](super::Verdict::Inconclusive).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AlarmOnlyComparisons(Rounds);
 
@@ -32,6 +35,18 @@ impl AlarmOnlyComparisons {
     pub fn apply(&mut self, index: Index, time: LogTime, command: &[u8]) -> Option<Bytes> {
         self.0.apply_with(index.0, time, message(command)?, Policy::AlarmOnly);
         Some(super::encode_reply(self.0.newest_round()))
+    }
+
+    /// Returns the comparison's start index if applying `command` would finish it with a majority against `node`.
+    pub fn contradicts(&self, node: NodeId, command: &[u8]) -> Option<Index> {
+        let round = Self::finished_by(command).filter(|round| Some(*round) == self.open_round())?;
+        self.0.open.as_ref()?.reports.get(&node.0).filter(|report| report.copy == SUSPENDABLE_COPY)?;
+        let mut finished = self.clone();
+        finished.apply(round, LogTime::ZERO, command)?;
+        let replicas = finished.0.last?.replicas;
+        let has_majority = replicas.iter().any(|replica| replica.standing == Standing::Agrees);
+        let differs = replicas.iter().any(|replica| replica.id == node.0 && replica.standing == Standing::Differs);
+        (has_majority && differs).then_some(round)
     }
 
     /// Returns whether a command may start a comparison.
@@ -78,7 +93,7 @@ impl AlarmOnlyComparisons {
         mut hash: impl FnMut() -> coracle_storage::Result<Option<u128>> + Send + 'static,
     ) {
         let job = Box::new(move || Ok(hash()?.map(|digest| StateHash { version, digest })));
-        feed.switch_round(&self.0, Some((0, job)));
+        feed.switch_round(&self.0, Some((SUSPENDABLE_COPY, job)));
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use bytes::Bytes;
 use coracle_core::{LogTime, NodeId};
 use coracle_storage::{Result, StorageError};
 use parking_lot::{Mutex, MutexGuard};
@@ -15,7 +16,8 @@ use tokio::sync::watch;
 
 use super::{
     COMPARISON_FORMAT, Comparison, StateHash,
-    protocol::{Report, Rounds, Trigger},
+    order::{self, OrderHashes},
+    protocol::{Report, Round, Rounds, Trigger},
 };
 
 /// Hashes the next chunk of a pinned state. Returns the hash after the last chunk.
@@ -46,6 +48,13 @@ pub(super) struct State {
     pub(super) table: Rounds,
     /// The latest verdict. Unlike `table`, it does not roll back while the replica is rebuilt.
     latest: Option<Comparison>,
+    /// Whether only requested comparisons read the application's state.
+    is_read_on_request: bool,
+    /// The last requested round that this replica has hashed.
+    requested: u64,
+    details: Bytes,
+    /// Whether `latest` is known to belong to a requested round.
+    is_latest_requested: bool,
     /// This replica's report for the open round, complete unless `is_hashing`.
     pub(super) report: Option<Report>,
     pub(super) is_hashing: bool,
@@ -88,7 +97,23 @@ impl ComparisonFeed {
 
     /// Returns the latest verdict that this replica has applied.
     pub fn latest(&self) -> Option<Comparison> {
-        self.state().latest.clone()
+        let state = self.state();
+        Some(state.latest.clone()?.qualified(!state.is_read_on_request || state.is_latest_requested))
+    }
+
+    /// Declares whether periodic comparisons leave out the application's state. They cannot find agreement then.
+    pub fn set_read_on_request(&self, is_on: bool) {
+        self.state().is_read_on_request = is_on;
+    }
+
+    /// Records the details of the hash that this replica is about to report for the round at index `round`.
+    pub fn set_details(&self, round: u64, hashes: &OrderHashes) {
+        self.state().details = order::encode(round, hashes);
+    }
+
+    /// Returns the latest details, for [`ComparisonFeed::name_fields`] on any member.
+    pub fn details(&self) -> Bytes {
+        self.state().details.clone()
     }
 
     /// Returns whether this replica has applied a comparison's start, but not its verdict.
@@ -177,6 +202,12 @@ impl ComparisonFeed {
         *hashing = job.map(|(_, job)| job);
         if state.latest.as_ref().is_none_or(|latest| latest.revision.0 < table.last_round()) {
             state.latest.clone_from(&table.last);
+            state.is_latest_requested = state.requested == table.last_round();
+        }
+        if let Some(Round { index, trigger: Trigger::Operator { .. }, .. }) = table.open
+            && state.is_hashing
+        {
+            state.requested = index;
         }
         state.table = table.clone();
         self.0.changed.send_replace(());

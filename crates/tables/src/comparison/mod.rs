@@ -7,6 +7,7 @@
 mod alarm_only;
 mod comparer;
 mod feed;
+mod order;
 #[doc(hidden)]
 mod protocol;
 mod room;
@@ -21,6 +22,7 @@ pub use self::{
     alarm_only::AlarmOnlyComparisons,
     comparer::{Comparer, ComparerOptions},
     feed::{Hashing, Pace},
+    order::OrderHashes,
     protocol::*,
     room::{RoomRequest, Shortage},
 };
@@ -42,6 +44,10 @@ pub struct Comparison {
     /// Members that disagreed, in this comparison or an earlier one, and have not agreed with a majority since, by ID.
     /// The alarm is raised while there are any.
     pub suspects: Vec<u64>,
+    /// The fields whose order made the verdict [`Verdict::Inconclusive`], such as `state.queues[].jobs`. Only a
+    /// comparison that the caller has requested and awaited names them.
+    #[serde(skip)]
+    pub reordered_fields: Vec<String>,
 }
 
 /// A [`Comparison`]'s overall result.
@@ -63,9 +69,13 @@ pub enum Verdict {
     RebuildFailed,
     /// The hashes differ, and no hash is shared by a majority of voters.
     NoMajority,
-    /// A typed state machine's replicas differ. Nothing is rebuilt, because the cause is usually in the application,
-    /// and the majority need not be right.
+    /// A typed state machine's replicas differ. Those that a majority contradicts are suspended. Nothing is rebuilt,
+    /// because the cause is usually in the application, and the majority need not be right.
     Diverged,
+    /// A typed state machine's replicas may or may not agree. Either they [differ in order](Comparison::differs_in_order)
+    /// only, or a periodic comparison has not read their external states.
+    // Never stored: the table holds `Agreed` or `Incomplete`, as in earlier releases.
+    Inconclusive,
 }
 
 /// One member's result in a [`Comparison`].
@@ -94,7 +104,7 @@ pub enum Standing {
     Rebuilds,
     /// The replica reported no hash: it was down or too slow, restarted, or installed a snapshot.
     Missing,
-    /// There is no majority, or the majority uses a different hash version.
+    /// There is no majority, the majority uses a different hash version, or the comparison is inconclusive.
     Undecided,
 }
 
@@ -112,8 +122,29 @@ impl Comparison {
     /// Returns whether a typed state machine's replicas agree only if sequence order and custom snapshot bytes are
     /// ignored. That is normal for a `HashSet` or a `BinaryHeap`, but not for a `Vec`.
     pub fn differs_in_order(&self) -> bool {
-        let mut agreeing = self.replicas.iter().filter(|replica| replica.standing == Standing::Agrees);
-        agreeing.next().is_some_and(|first| agreeing.any(|other| other.hash != first.hash))
+        self.replicas.iter().any(|replica| self.is_reordered(replica))
+    }
+
+    /// Returns whether another replica's hash differs from this one's, but only in the half that does not decide.
+    fn is_reordered(&self, replica: &ComparedReplica) -> bool {
+        let deciding = |hash: StateHash| (hash.version, hash.digest >> 64);
+        let mut others = self.replicas.iter().filter_map(|other| other.hash);
+        replica.hash.is_some_and(|own| others.any(|other| other != own && deciding(other) == deciding(own)))
+    }
+
+    /// Turns a stored verdict into the reported one, which claims no agreement on anything that was not compared.
+    fn qualified(mut self, has_read_state: bool) -> Comparison {
+        let is_inconclusive = match self.verdict {
+            Verdict::Agreed => self.differs_in_order() || !has_read_state,
+            Verdict::Incomplete => self.differs_in_order(),
+            _ => false,
+        };
+        if is_inconclusive {
+            self.verdict = Verdict::Inconclusive;
+            let agreeing = self.replicas.iter_mut().filter(|replica| replica.standing == Standing::Agrees);
+            agreeing.for_each(|replica| replica.standing = Standing::Undecided);
+        }
+        self
     }
 }
 
@@ -129,6 +160,7 @@ impl Verdict {
             Verdict::RebuildFailed => "rebuild-failed",
             Verdict::NoMajority => "no-majority",
             Verdict::Diverged => "diverged",
+            Verdict::Inconclusive => "inconclusive",
         }
     }
 }

@@ -286,7 +286,8 @@ impl Rounds {
         }
         let verdict = choice.err().unwrap_or(Verdict::Rebuilding);
         let suspects = self.suspects.keys().copied().collect();
-        self.last = Some(Comparison { revision: Revision(round.index), verdict, replicas, suspects });
+        let revision = Revision(round.index);
+        self.last = Some(Comparison { revision, verdict, replicas, suspects, reordered_fields: Vec::new() });
         choice.ok()
     }
 

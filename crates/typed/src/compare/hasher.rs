@@ -105,7 +105,7 @@ impl Container {
     }
 }
 
-fn mix(first: u64, second: u64) -> u64 {
+pub(super) fn mix(first: u64, second: u64) -> u64 {
     xxh3_64(&((u128::from(first) << 64) | u128::from(second)).to_le_bytes())
 }
 

@@ -2,6 +2,7 @@
 
 mod difference;
 mod hasher;
+pub(crate) mod order;
 
 use std::io::Read;
 

@@ -1,12 +1,10 @@
-//! Guards against releases that start from another initial state, or add a field to a command (C20).
+//! Guards against releases that start from another initial state (C20).
 
 use coracle_core::Index;
 use coracle_storage::{Result, StorageError};
-use serde::Serialize;
 
 use super::{Ledger, Step, rows::Row};
 use crate::{
-    codec::Decoded,
     initial::{Origin, Recorded},
     wire::Response,
 };
@@ -64,38 +62,5 @@ impl Ledger {
     fn note_established(&mut self) {
         self.status.initial.is_new = false;
         self.note(Row::New);
-    }
-
-    /// Returns whether a member has announced a higher version than this code's.
-    #[inline]
-    pub(super) fn has_newer_member(&self) -> bool {
-        self.status.versions.members.values().any(|version| *version > self.link.supported())
-    }
-
-    /// Checks a command for a field that only a newer release applies. An in-memory state keeps the log, which the
-    /// upgraded node replays. An external state does not replay, so it fails.
-    #[cold]
-    pub(super) fn check_added_fields<C: Serialize>(
-        &mut self,
-        index: Index,
-        _: &[u8],
-        command: &Decoded<C>,
-    ) -> Result<()> {
-        let Some(lost) = command.ignored.as_ref().filter(|_| index > self.options.accepted) else { return Ok(()) };
-        let what = format!(
-            "{} ignores the field {:?} in the command at index {index}, while a member runs a newer version; upgrade this node, or if the field has no effect, restart with accept_undecodable_up_to(Index({index}))",
-            self.link.type_name(),
-            lost.field,
-        );
-        let is_external = self.changes.is_some();
-        if is_external {
-            // Correct releases send an unused field with the old version, and their upgrade must not stop nodes.
-            return Err(StorageError::Application(what));
-        }
-        if self.status.held.is_none() {
-            tracing::error!("{what}; the log is not compacted until then");
-        }
-        self.hold(index);
-        Ok(())
     }
 }

@@ -12,7 +12,7 @@
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
 //! | `e` | empty; exists from format 21 on, in which the session table's replies expire |
-//! | `z` | first and last index with undecodable data whose loss is not accepted (u64 each) |
+//! | `z` | first and last index with data that 0.1.4 or older has skipped, until the loss is accepted (u64 each) |
 //! | `zn` | the index in `F`, while a new group awaits its first migration; ignored if they differ (u64) |
 //! | any other key that starts with a lowercase letter | a session table row |
 //!
@@ -50,7 +50,7 @@ pub(super) enum Row {
     Comparisons,
     Skip(Index),
     Versions,
-    Held,
+    Lost,
     New,
 }
 
@@ -67,7 +67,7 @@ impl Row {
             Row::Comparisons => "R".into(),
             Row::Skip(index) => numbered(b'S', index.0),
             Row::Versions => "V".into(),
-            Row::Held => "z".into(),
+            Row::Lost => "z".into(),
             Row::New => "zn".into(),
         }
     }
@@ -116,7 +116,7 @@ impl Ledger {
                     self.status.versions.members.insert(NodeId(value.get_u64()), value.get_u32());
                 }
             }
-            (b'z', 0, 16) => self.status.held = Some((Index(value.get_u64()), Index(value.get_u64()))),
+            (b'z', 0, 16) => self.lost = Some((Index(value.get_u64()), Index(value.get_u64()))),
             (b'z', 1.., _) => {}
             _ => return None,
         }
@@ -143,7 +143,7 @@ impl Ledger {
                 }
                 value.into()
             }
-            Row::Held => self.status.held.map(|(first, last)| numbers(&[first.0, last.0]))?,
+            Row::Lost => self.lost.map(|(first, last)| numbers(&[first.0, last.0]))?,
             Row::New => self.status.initial.is_new.then(|| numbers(&[self.changed.0]))?,
         })
     }
@@ -201,12 +201,12 @@ impl Ledger {
         }
     }
 
-    /// Stops retaining the undecodable commands whose loss the application has accepted.
+    /// Forgets the skipped data whose loss the application has accepted.
     pub(super) fn release_accepted(&mut self) {
         let accepted = self.options.accepted;
-        if let Some((_, last)) = self.status.held.filter(|(first, _)| *first <= accepted) {
-            self.status.held = (accepted < last).then(|| (accepted.next(), last));
-            self.note(Row::Held);
+        if let Some((_, last)) = self.lost.filter(|(first, _)| *first <= accepted) {
+            self.lost = (accepted < last).then(|| (accepted.next(), last));
+            self.note(Row::Lost);
         }
     }
 }

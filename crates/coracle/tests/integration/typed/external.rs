@@ -157,7 +157,25 @@ async fn c29_external_states_are_compared_by_their_snapshots() {
     disks[2].lock().count += 1;
     let comparison = cluster.node(0).verify().await.unwrap();
     assert_eq!((comparison.verdict, comparison.suspects), (Verdict::Diverged, vec![cluster.node(2).id().0]));
-    assert_eq!(handle(&cluster, 2).query(()).await, Ok(6));
+    assert!(cluster.node(2).suspended().await.unwrap().contains("diverged"));
+    assert!(matches!(handle(&cluster, 2).query(()).await, Err(TypedError::Failed(_))));
+    if let Ok(restarted) = cluster.try_restart(2).await {
+        assert!(restarted.suspended().await.unwrap().contains("diverged"));
+    }
+    assert_eq!(handle(&cluster, 0).propose(1).await, Ok(6));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c29_comparison_that_has_not_read_the_external_states_finds_no_agreement() {
+    let cluster = TestCluster::start_with(3, |_, builder| async move {
+        let machine = TypedExternal::new(Database { disk: Arc::default(), uncommitted: 0 }).await.unwrap();
+        builder.state_machine(machine).verify_interval(Some(Duration::from_secs(30)))
+    });
+    let cluster = cluster.await;
+    let node = cluster.node(0);
+    cluster.wait_until("a comparison", async || node.last_comparison().is_some()).await;
+    assert_eq!(node.last_comparison().unwrap().verdict, Verdict::Inconclusive);
+    assert_eq!(node.verify().await.unwrap().verdict, Verdict::Agreed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,8 +231,12 @@ struct Sale {
 #[derive(Serialize, Deserialize)]
 struct SaleWithTip {
     price: u64,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     tip: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Defines a release that adds up the given fields, and gives version 1 to all commands.
@@ -264,7 +286,7 @@ till!(Till, 1, Sale, price);
 till!(TillWithTips, 2, SaleWithTip, price, tip);
 
 #[tokio::test(start_paused = true)]
-async fn c20_external_state_stops_before_an_added_field_until_it_is_upgraded() {
+async fn c20_external_state_is_suspended_before_an_added_field_until_it_is_upgraded() {
     let disks: [Arc<Mutex<Disk>>; 3] = Default::default();
     let upgraded = |count: usize| {
         let disks = disks.clone();
@@ -284,8 +306,10 @@ async fn c20_external_state_stops_before_an_added_field_until_it_is_upgraded() {
     new.propose(SaleWithTip { price: 1, tip: 0 }).await.unwrap();
     assert_eq!(old.query(()).await, Ok(1));
 
+    disks[2].lock().faults = vec!["recover"];
     assert_eq!(new.propose(SaleWithTip { price: 100, tip: 15 }).await, Ok(116));
     assert!(old.query(()).await.unwrap_err().to_string().contains("\"tip\""));
+    assert!(cluster.node(2).is_running() && disks[2].lock().faults.is_empty(), "the transaction is still open");
     assert!(matches!(cluster.try_restart(2).await, Err(BuildError::Stopped(StopReason::Application(_)))));
     assert_eq!(disks[2].lock().count, 1);
 

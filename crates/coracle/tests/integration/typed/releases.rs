@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle::{
-    BuildError, Detail, Groups, MemoryNetwork, NodeEvent, Observation, Recovery, RequestError, StopReason,
-    StoreOptions, prelude::*, testing::TestCluster, typed::Index,
+    BuildError, Groups, MemoryNetwork, Recovery, StopReason, StoreOptions, prelude::*, testing::TestCluster,
+    typed::Index,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ enum First {
 enum Second {
     Deposit {
         cents: u64,
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "String::is_empty")]
         memo: String,
     },
     Double,
@@ -95,7 +95,7 @@ fn with<M>(_: usize, builder: Builder) -> Builder
 where
     M: TypedMachine + Default + Serialize + serde::de::DeserializeOwned,
 {
-    builder.state_machine(Typed::new(M::default()))
+    builder.state_machine(Typed::new(M::default())).wait_for_replay()
 }
 
 fn deposit(cents: u64) -> Second {
@@ -104,6 +104,10 @@ fn deposit(cents: u64) -> Second {
 
 async fn balance<M: TypedMachine<Query = (), Answer = u64>>(cluster: &TestCluster, index: usize) -> u64 {
     cluster.node(index).typed::<M>().unwrap().query(()).await.unwrap()
+}
+
+async fn suspension(node: Node) -> String {
+    tokio::time::timeout(Duration::from_secs(60), node.suspended()).await.expect("the node keeps serving").unwrap()
 }
 
 async fn stop_message(node: Node) -> String {
@@ -178,16 +182,15 @@ async fn c20_upgrade_can_be_rolled_back_until_the_first_new_command_by_default()
 }
 
 #[tokio::test(start_paused = true)]
-async fn c20_forgotten_version_stops_the_old_nodes_until_they_are_upgraded() {
+async fn c20_forgotten_version_suspends_the_old_nodes_until_they_are_upgraded() {
     let cluster = TestCluster::start_with(3, with::<One>).await;
     cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
     let upgraded = cluster.follower().await;
     cluster.reconfigure(with::<Unversioned>);
     let account = cluster.restart(upgraded).await.typed::<Unversioned>().unwrap();
-    // The upgraded node replies if it is elected before the last old one stops.
-    assert!(matches!(account.propose(Second::Double).await, Ok(200) | Err(TypedError::Unknown(_))));
+    assert_eq!(account.propose(Second::Double).await, Ok(200));
     for index in (0..3).filter(|index| *index != upgraded) {
-        let message = stop_message(cluster.node(index)).await;
+        let message = suspension(cluster.node(index)).await;
         assert!(message.contains("unknown variant `Double`") && message.contains("upgrade this node"), "{message}");
         cluster.restart(index).await;
     }
@@ -215,7 +218,7 @@ async fn c28_unrelated_machine_runs_neither_from_the_log_nor_from_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c20_undecodable_command_of_an_older_format_raises_an_alarm_and_keeps_the_log() {
+async fn c20_undecodable_command_of_an_older_format_needs_the_right_release_or_an_accepted_loss() {
     let older = |builder: Builder| builder.options(|it| (it.replica.format_max, it.replica.log_entries_kept) = (9, 0));
     let cluster = TestCluster::start_with(3, move |index, builder| older(with::<One>(index, builder))).await;
     // Otherwise the snapshot that stores the initial state may include the command.
@@ -224,26 +227,13 @@ async fn c20_undecodable_command_of_an_older_format_raises_an_alarm_and_keeps_th
     cluster.converge().await;
     cluster.stop(1).await;
     cluster.reconfigure(move |index, builder| older(with::<Words>(index, builder)));
-    let node = cluster.restart(1).await;
-    let mut events = node.observe(Detail::Changes);
-    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 1 }).await.unwrap();
     let last = cluster.node(0).typed::<One>().unwrap().query_with_index(()).await.unwrap().0;
-    loop {
-        match events.next().await.unwrap() {
-            Observation::Error(NodeEvent::CommandSkipped { index, reason }) if index == last => {
-                break assert!(reason.contains(&format!("accept_undecodable_up_to(Index({last}))")), "{reason}");
-            }
-            _ => {}
-        }
-    }
-    for _ in 0..2 {
-        assert!(matches!(node.snapshot().await, Err(RequestError::SnapshotRefused(why)) if why.contains("skipped")));
-    }
-    assert!(node.metrics().to_string().contains("coracle_compaction_blocked 1"));
+    let error = cluster.try_restart(1).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("accept_undecodable_up_to(Index({last}))")), "{error}");
 
     cluster.reconfigure(move |index, builder| older(with::<One>(index, builder)));
     cluster.restart(1).await;
-    assert_eq!(balance::<One>(&cluster, 1).await, 101);
+    assert_eq!(balance::<One>(&cluster, 1).await, 100);
     let accepting = move || Typed::new(Words::default()).accept_undecodable_up_to(last);
     cluster.reconfigure(move |_, builder| older(builder.state_machine(accepting())));
     let node = cluster.restart(1).await;
@@ -252,25 +242,24 @@ async fn c20_undecodable_command_of_an_older_format_raises_an_alarm_and_keeps_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn c20_renamed_optional_field_keeps_the_log_until_it_is_restored() {
+async fn c20_renamed_optional_field_fails_the_start_until_it_is_restored() {
     #[derive(Serialize, Deserialize)]
     enum Renamed {
         Deposit { amount: Option<u64> },
     }
-    release!(Forgetful, 1, Renamed, |balance, Renamed::Deposit { amount }, _| balance + amount.unwrap_or(0));
+    release!(Forgetful, 2, Renamed, |balance, Renamed::Deposit { amount }, _| balance + amount.unwrap_or(0));
     let cluster = TestCluster::start_with(1, with::<One>).await;
     cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
     cluster.reconfigure(with::<Forgetful>);
-    let node = cluster.restart(0).await;
-    assert_eq!(balance::<Forgetful>(&cluster, 0).await, 0);
-    assert!(matches!(node.snapshot().await, Err(RequestError::SnapshotRefused(why)) if why.contains("renamed")));
+    let error = cluster.try_restart(0).await.unwrap_err().to_string();
+    assert!(error.contains("\"cents\"") && error.contains("renamed"), "{error}");
     cluster.reconfigure(with::<One>);
     cluster.restart(0).await;
     assert_eq!(balance::<One>(&cluster, 0).await, 100);
 }
 
 #[tokio::test(start_paused = true)]
-async fn c20_added_field_without_a_version_keeps_the_log_until_the_upgrade() {
+async fn c20_added_field_without_a_version_suspends_old_nodes_until_the_upgrade() {
     #[derive(Serialize, Deserialize)]
     enum WithTip {
         Deposit {
@@ -293,10 +282,9 @@ async fn c20_added_field_without_a_version_keeps_the_log_until_the_upgrade() {
     cluster.converge().await;
     cluster.reconfigure(with::<Tips>);
     let upgraded = cluster.restart(0).await.typed::<Tips>().unwrap();
-    upgraded.propose_at_most_once(WithTip::Deposit { cents: 100, tip: 15 }).await.unwrap();
+    assert_eq!(upgraded.propose(WithTip::Deposit { cents: 100, tip: 15 }).await, Ok(115));
     for index in 1..3 {
-        assert_eq!(balance::<One>(&cluster, index).await, 100);
-        assert!(matches!(cluster.node(index).snapshot().await, Err(RequestError::SnapshotRefused(_))));
+        assert!(suspension(cluster.node(index)).await.contains("\"tip\""));
         cluster.restart(index).await;
         assert_eq!(balance::<Tips>(&cluster, index).await, 115);
     }
@@ -357,9 +345,8 @@ async fn c20_incompatible_group_fails_at_startup_and_can_be_started_again() {
     assert_eq!(start(1).await.unwrap().typed::<One>().unwrap().query(()).await, Ok(7));
 }
 
-/// Released programs match on `StopReason::Storage` for this.
 #[tokio::test(start_paused = true)]
-async fn c20_version_that_is_too_new_keeps_its_stop_reason_and_appears_in_errors() {
+async fn c20_version_that_is_too_new_suspends_the_node_and_appears_in_errors() {
     let cluster = TestCluster::start_with(3, with::<One>).await;
     cluster.reconfigure(with::<Two>);
     for index in 0..3 {
@@ -371,12 +358,12 @@ async fn c20_version_that_is_too_new_keeps_its_stop_reason_and_appears_in_errors
     cluster.reconfigure(with::<One>);
     let account = cluster.restart(0).await.typed::<One>().unwrap();
     cluster.heal();
-    cluster.node(0).stopped().await;
+    suspension(cluster.node(0)).await;
     let error = account.query(()).await.unwrap_err();
     assert!(error.to_string().contains("version 2, but this node supports up to 1"), "{error}");
 
     let error = cluster.try_restart(0).await.unwrap_err();
-    assert!(matches!(error, BuildError::Stopped(StopReason::Storage(_))), "{error:?}");
+    assert!(matches!(error, BuildError::Stopped(StopReason::Application(_))), "{error:?}");
 }
 
 /// Returns the index that a panic's message tells the operator to skip.

@@ -246,12 +246,15 @@ async fn jobs(open: fn() -> Typed<Jobs>, last: Job) -> TestCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c29_correct_machines_agree_despite_their_order() {
-    for open in [|| Typed::new(Jobs::default()), || Typed::with_custom_snapshots(Jobs::default())] {
+async fn c29_set_or_custom_snapshot_is_inconclusive_and_suspends_nobody() {
+    let opens = [|| Typed::new(Jobs::default()), || Typed::with_custom_snapshots(Jobs::default())];
+    for (open, fields) in opens.into_iter().zip([vec!["state.set"], vec![]]) {
         let cluster = jobs(open, Job::Add(99)).await;
-        cluster.converge().await;
         let comparison = cluster.node(0).verify().await.unwrap();
-        assert!(comparison.verdict == Verdict::Agreed && comparison.differs_in_order(), "{comparison:?}");
+        assert!(comparison.verdict == Verdict::Inconclusive && comparison.differs_in_order(), "{comparison:?}");
+        assert_eq!(comparison.reordered_fields, fields);
+        cluster.converge().await;
+        assert!(comparison.suspects.is_empty() && cluster.nodes().iter().all(|node| node.suspension().is_none()));
     }
 }
 
@@ -266,13 +269,24 @@ async fn c29_periodic_comparison_raises_an_alarm_and_rebuilds_nothing() {
         assert!(comparison.replicas.iter().all(|replica| replica.standing == Standing::Differs));
     }
     assert!(cluster.nodes().iter().all(|node| node.measurements().state_rebuilds == 0));
+    assert!(cluster.nodes().iter().all(|node| node.suspension().is_none()), "there is no majority");
 }
 
 #[tokio::test(start_paused = true)]
-async fn c29_reordered_list_is_an_alarm_only_after_opting_in() {
+async fn c29_reordered_list_is_named_and_an_alarm_only_after_opting_in() {
     let lenient = jobs(|| Typed::new(Jobs::default()), Job::Take(60)).await;
     lenient.converge().await;
-    assert_eq!(lenient.node(0).verify().await.unwrap().verdict, Verdict::Agreed);
+    let mut events = lenient.node(1).observe(Detail::Changes);
+    let comparison = lenient.node(0).verify().await.unwrap();
+    assert_eq!(comparison.verdict, Verdict::Inconclusive);
+    assert_eq!(comparison.reordered_fields, ["state.set", "state.taken"]);
+    assert!(comparison.replicas.iter().all(|replica| replica.standing == Standing::Undecided));
+    let reason = loop {
+        if let Observation::Warning(NodeEvent::ComparisonInconclusive { reason }) = events.next().await.unwrap() {
+            break reason;
+        }
+    };
+    assert!(reason.ends_with("state.set, state.taken"), "{reason}");
     let exact = jobs(|| Typed::new(Jobs::default()).compare_exactly(), Job::Take(60)).await;
     exact.set_state_checks(false);
     assert_eq!(exact.node(0).verify().await.unwrap().verdict, Verdict::Diverged);
@@ -310,7 +324,7 @@ async fn fixture_reveals_an_incompatible_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c07_snapshot_with_a_renamed_field_is_not_replaced_until_the_loss_is_accepted() {
+async fn c07_snapshot_with_a_renamed_field_is_not_loaded_until_the_loss_is_accepted() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Before {
         memo: Option<u8>,
@@ -326,6 +340,6 @@ async fn c07_snapshot_with_a_renamed_field_is_not_replaced_until_the_loss_is_acc
     for accepted in [Index::ZERO, index] {
         let open = move || Typed::new(List::<After>(Vec::new())).accept_undecodable_up_to(accepted);
         cluster.reconfigure(move |_, builder| builder.state_machine(open()));
-        assert_eq!(cluster.restart(0).await.snapshot().await.is_ok(), accepted == index);
+        assert_eq!(cluster.try_restart(0).await.is_ok(), accepted == index);
     }
 }

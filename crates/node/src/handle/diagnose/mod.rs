@@ -47,7 +47,8 @@ impl Node {
             None => None,
         };
         let lag_of = |member| leader_report?.lagging.iter().find(|(id, _)| *id == member).map(|(_, lag)| *lag);
-        if checks.earlier_commit().0.saturating_sub(status.applied_index.0) > LAG_ENTRIES_MAX {
+        let lag = checks.earlier_commit().0.saturating_sub(status.applied_index.0);
+        if lag > LAG_ENTRIES_MAX && state.suspension.get().is_none() {
             let step = "Wait for it to catch up before you restart another node.";
             faults.push(Problem::critical(ProblemKind::Behind, "this node is far behind the leader", step));
         } else if let Some(lag) = lag_of(status.id)

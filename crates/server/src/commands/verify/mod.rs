@@ -5,7 +5,7 @@ mod collections;
 use clap::Args;
 use coracle::{
     client::{Client, NodeView, pb},
-    level::machine::{Standing, Verdict},
+    level::machine::Verdict,
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
@@ -55,7 +55,7 @@ const NEXT_STEPS: [(Verdict, &str); 6] = [
     ),
     (
         Verdict::Diverged,
-        "Nothing was changed. The application's state machine is probably not deterministic, or the nodes run different releases with the same VERSION. Fix that, decide which nodes are right, remove the others with `coracle leave` and add empty ones.",
+        "Any replica that the majority contradicts is now suspended. The application's state machine is probably not deterministic, or the nodes run different releases with the same VERSION. Fix that, decide which nodes are right, remove the others with `coracle leave` and add empty ones.",
     ),
 ];
 
@@ -67,13 +67,6 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     let alarm = alarm(&comparison);
     if !cluster.json {
         out::line(table(&comparison))?;
-    }
-    let mut agreeing = comparison.replicas.iter().filter(|replica| replica.standing == Standing::Agrees.name());
-    if agreeing.next().is_some_and(|first| agreeing.any(|other| other.hash != first.hash)) {
-        json["differs_in_order"] = true.into();
-        out::message(format_args!(
-            "warning: the replicas differ in the order of a sequence, or in the bytes of a custom or external snapshot. That is harmless for sets, heaps and database files, but may also hide a divergence; see compare_exactly."
-        ));
     }
     // A diverged replica's rows prove nothing, and a repair from them would spread its damage.
     let mut checked = Ok(());
@@ -93,9 +86,29 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     if comparison.verdict == Verdict::Agreed.name() {
         return Ok(());
     }
+    if comparison.verdict == Verdict::Inconclusive.name() {
+        return Err(inconclusive(&comparison));
+    }
     Err(Failure::new(Code::Unavailable, "not all replicas could be compared").hint(
         "Run `coracle status` to see which nodes are down or behind. All replicas must also use the same hash version.",
     ))
+}
+
+fn inconclusive(comparison: &pb::Comparison) -> Failure {
+    let what = match &comparison.reordered_fields[..] {
+        [] => "the bytes of a custom or external snapshot, or the order of a sequence".to_owned(),
+        fields => format!("the order of {}", fields.join(", ")),
+    };
+    Failure::new(Code::Unavailable, format!("cannot tell whether the replicas agree: they differ in {what}")).hint(
+        "That is harmless for a HashSet, a BinaryHeap or a database file, but in a list it means that the replicas have diverged. For a definite verdict, use ordered types such as BTreeSet, and write equal states as equal snapshots.",
+    )
+}
+
+/// Returns whether two hashes differ only in their low half, which covers order and snapshot bytes.
+fn differs_in_order(comparison: &pb::Comparison) -> bool {
+    let deciding = |replica: &pb::ComparedReplica| (replica.hash_version, replica.hash.get(..16).map(str::to_owned));
+    let replicas = &comparison.replicas;
+    replicas.iter().any(|one| replicas.iter().any(|other| one.hash != other.hash && deciding(one) == deciding(other)))
 }
 
 /// Adds each node's latest replica comparison to the JSON output of `coracle status`, and any alarm to its text.
@@ -138,12 +151,17 @@ fn as_json(comparison: &pb::Comparison) -> Json {
             "result": replica.standing,
         })
     };
-    json!({
+    let mut json = json!({
         "revision": comparison.revision,
         "verdict": comparison.verdict,
         "replicas": comparison.replicas.iter().map(replica).collect::<Vec<_>>(),
         "diverged": comparison.suspects.iter().copied().map(id).collect::<Vec<_>>(),
-    })
+    });
+    if differs_in_order(comparison) {
+        json["differs_in_order"] = true.into();
+        json["reordered_fields"] = comparison.reordered_fields.clone().into();
+    }
+    json
 }
 
 fn table(comparison: &pb::Comparison) -> String {
@@ -155,4 +173,22 @@ fn table(comparison: &pb::Comparison) -> String {
         [id(replica.node_id), role.to_owned(), hash, replica.standing.clone()]
     }));
     format!("{}\nRevision {}: {}", text::columns(&rows), comparison.revision, comparison.verdict)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inconclusive_verdict_fails_and_names_its_fields() {
+        let replica = |low: u64| pb::ComparedReplica { hash: format!("{:016x}{low:016x}", 7), ..Default::default() };
+        let comparison = pb::Comparison {
+            replicas: vec![replica(1), replica(2)],
+            reordered_fields: vec!["state.queue".to_owned()],
+            ..Default::default()
+        };
+        assert_eq!(as_json(&comparison)["reordered_fields"], json!(["state.queue"]));
+        let failure = inconclusive(&comparison);
+        assert!(failure.code as u8 == 69 && format!("{failure:?}").contains("the order of state.queue"), "{failure:?}");
+    }
 }
