@@ -95,7 +95,7 @@ fn with<M>(_: usize, builder: Builder) -> Builder
 where
     M: TypedMachine + Default + Serialize + serde::de::DeserializeOwned,
 {
-    builder.state_machine(Typed::new(M::default())).wait_for_replay()
+    builder.state_machine(Typed::new(M::default()))
 }
 
 fn deposit(cents: u64) -> Second {

@@ -79,7 +79,7 @@ impl<const VERSION: u32> TypedMachine for WithTips<VERSION> {
 }
 
 fn with<M: TypedMachine + Default + Serialize + DeserializeOwned>(_: usize, builder: Builder) -> Builder {
-    let builder = builder.state_machine(Typed::new(M::default())).wait_for_replay();
+    let builder = builder.state_machine(Typed::new(M::default()));
     builder.options(|options| options.replica.log_entries_kept = 0)
 }
 
@@ -142,7 +142,7 @@ async fn c20_old_majority_is_suspended_at_an_added_field_and_keeps_the_quorum_an
 #[tokio::test(start_paused = true)]
 async fn c20_old_build_does_not_start_on_a_snapshot_or_an_initial_state_with_another_field() {
     for what in ["snapshot", "initial state"] {
-        let open = || Typed::new(WithTips::<1> { total: 0, tips: Some(5) }).durable_initial_state();
+        let open = || Typed::new(WithTips::<1> { total: 0, tips: Some(5) });
         let cluster = TestCluster::start_with(1, move |_, builder| builder.state_machine(open())).await;
         cluster.node(0).typed::<WithTips>().unwrap().propose(SaleWithTip { price: 10, tip: None }).await.unwrap();
         if what == "snapshot" {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use anyhow::Result;
 use coracle::{
-    BuildError, Consistency, GroupBuilder, Node,
+    BuildError, Consistency, GroupBuilder, Node, StopReason,
     typed::{Typed, TypedError},
 };
 use parking_lot::Mutex;
@@ -53,7 +53,7 @@ impl Application {
             STARTED.lock().insert(self.host, release);
             let node = match self.start_or_replace(GROUP, || self.notebook(release)).await {
                 Ok(node) => Some(node),
-                Err(BuildError::Stopped(reason)) if reason.to_string().contains(NAMES_CAUSE) => {
+                Err(BuildError::Stopped(StopReason::Application(reason))) if reason.contains(" index ") => {
                     self.report_refusal(release, "notebook starts refused", reason);
                     None
                 }

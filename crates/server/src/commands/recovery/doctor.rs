@@ -120,10 +120,6 @@ fn check_directory(cluster: &ClusterArgs, args: &DoctorArgs, path: &Path) -> Out
             problems.push(Problem { text: error.to_string(), step: REDUNDANT, commands });
         }
     }
-    if coracle::internal::lost_writes::find_in(path).map_err(RecoveryError::from)?.is_some() {
-        let text = "this node has lost writes that it acknowledged".to_owned();
-        problems.push(Problem { text, step: "Replace the node:", commands: known.replace() });
-    }
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {
             text: format!("low disk space: only {} free", ByteSize(free)),
