@@ -11,6 +11,7 @@ use coracle_service_base::internal::probes as service;
 use coracle_storage::internal::simulator::Probe;
 use coracle_storage_file::internal::probes as log;
 use coracle_storage_redb::internal::probes as redb;
+use coracle_typed::internal::probes as typed;
 
 use crate::{
     bucket::StoreFault,
@@ -69,6 +70,8 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         redb::VALUE_LOG_NOT_SYNCED | redb::JOURNAL_LOSES_DELETIONS => reopens_values,
         log::LOG_NOT_SYNCED | log::SEGMENT_NAME_NOT_SYNCED => loses_writes,
         replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT => shape.is_steady,
+        typed::LOST_FIELD_IGNORED => shape.has_wrong_releases && runs(Name::Deploys),
+        typed::REMOVAL_SUSPENDS => runs(Name::Deploys),
         toolkit::CLAIMED_VERSION_TRUSTED => runs(Name::Service),
         toolkit::REMOTE_RETRY_REPEATED => loses_responses && runs(Name::Service),
         toolkit::STORE_CREATED_AGAIN => {

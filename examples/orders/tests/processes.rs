@@ -309,7 +309,7 @@ async fn no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_r
     cluster.settle().await;
     let old_worker = RemoteHandle::<Orders>::new(old_client, NAME).with_timeout(Duration::from_secs(1));
     let rejected = old_worker.propose(Command::Place { id: "old".to_owned(), item: String::new() }).await;
-    assert!(matches!(rejected, Err(TypedError::Unavailable(_))), "{rejected:?}");
+    assert!(matches!(rejected, Err(TypedError::ClusterChanged(_))), "{rejected:?}");
     let workers = Workers::start(&cluster, "after");
     workers.progress().await;
     let after_restore = workers.finish().await;

@@ -5,4 +5,9 @@ coracle_storage::internal::simulator::declare_probes! {
     VERSION_NOT_ACCEPTED: Mark;
     /// An entry raises the state's version.
     STATE_MIGRATED: Mark;
+
+    /// A replica continues although it has lost a field.
+    LOST_FIELD_IGNORED: Bug;
+    /// A field that this release has removed suspends the replica.
+    REMOVAL_SUSPENDS: Bug;
 }

@@ -10,6 +10,7 @@ use coracle_storage::{Result, StorageError};
 use super::{Ledger, Rows, skip_hint};
 use crate::{
     codec::{Encoding, Ignored},
+    internal::probes,
     related::WRITER,
 };
 
@@ -37,7 +38,8 @@ impl Ledger {
 
     #[cold]
     fn check_ignored(&self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
-        if index <= self.options.accepted || (!ignored.is_renamed && self.is_from_older_release(written)) {
+        let is_removed = !ignored.is_renamed && self.is_from_older_release(written) && !probes::REMOVAL_SUSPENDS.is_on();
+        if is_removed || index <= self.options.accepted || probes::LOST_FIELD_IGNORED.is_on() {
             return Ok(());
         }
         let what = match written {
