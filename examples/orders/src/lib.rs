@@ -31,7 +31,7 @@ pub struct Orders {
 pub enum Command {
     /// Places an order. Replies `false` if its ID is taken, as when a worker repeats its work after a restart.
     Place {
-        /// A globally unique ID. A log index or a counter would be issued again after a restore.
+        /// A globally unique ID. A counter would be issued again after a restore.
         id: String,
         /// The ordered item.
         item: String,

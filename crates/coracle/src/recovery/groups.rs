@@ -45,6 +45,7 @@ pub struct Recovery {
     url: Option<(StorageUrl, StoreOptions)>,
     cluster_name: String,
     accepts_data_loss: bool,
+    issued: Index,
     /// The store's record of lost writes, and the clusters that they may belong to.
     lost: Option<(LostWrites, Vec<ClusterId>)>,
 }
@@ -106,9 +107,8 @@ impl Recovery {
     /// # Errors
     /// Fails if the node is running, or if the store cannot be read.
     pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<Recovery, RecoveryError> {
-        let url = Some((url.clone(), *options));
-        let mut recovery =
-            Recovery { target: None, url, cluster_name: "coracle".to_owned(), accepts_data_loss: false, lost: None };
+        let mut recovery = Recovery::new(None);
+        recovery.url = Some((url.clone(), *options));
         recovery.open_store()?;
         Ok(recovery)
     }
@@ -120,8 +120,12 @@ impl Recovery {
     pub fn from_store(store: Arc<dyn Store>) -> Result<Recovery, RecoveryError> {
         check_for_recovery(&*store)?;
         let place = format!("the {} store", store.engine());
-        let target = Some(target(store, place)?);
-        Ok(Recovery { target, url: None, cluster_name: "coracle".to_owned(), accepts_data_loss: false, lost: None })
+        Ok(Recovery::new(Some(target(store, place)?)))
+    }
+
+    fn new(target: Option<Target>) -> Recovery {
+        let cluster_name = "coracle".to_owned();
+        Recovery { target, url: None, cluster_name, accepts_data_loss: false, issued: Index::ZERO, lost: None }
     }
 
     /// Sets the [cluster name](crate::Builder::cluster) for a new store. An existing store keeps its name.
@@ -143,6 +147,14 @@ impl Recovery {
     #[must_use]
     pub fn accept_data_loss(mut self) -> Recovery {
         self.accepts_data_loss = true;
+        self
+    }
+
+    /// Starts the new clusters beyond `index`, and beyond the terms that led up to it. Pass the highest index of an
+    /// earlier restore or recovery if that was within the last hours, or if this machine's clock may be behind.
+    #[must_use]
+    pub fn skip_past(mut self, index: Index) -> Recovery {
+        self.issued = index;
         self
     }
 
@@ -184,6 +196,7 @@ impl Recovery {
         let cluster_name = &self.cluster_name;
         let mut restore = |target: &mut Target| {
             let _stopped = reserve(target, group)?;
+            target.issued = self.issued;
             if target.is_new {
                 target.identity.cluster_name.clone_from(cluster_name);
             }
@@ -253,7 +266,9 @@ impl Recovery {
         if !accepts_data_loss {
             self.check_not_lost()?;
         }
+        let issued = self.issued;
         let target = self.existing()?;
+        target.issued = issued;
         let group = group_id(group)?;
         let _stopped = reserve(target, group)?;
         let recover = || {
@@ -325,5 +340,5 @@ impl fmt::Debug for Recovery {
 fn target(store: Arc<dyn Store>, place: String) -> Result<Target, RecoveryError> {
     let Some(identity) = store.identity()? else { return new_target(store, place) };
     check_format(identity.format())?;
-    Ok(Target { store, identity, is_new: false, holds_state: false, process: None, place })
+    Ok(Target { store, identity, is_new: false, holds_state: false, process: None, issued: Index::ZERO, place })
 }

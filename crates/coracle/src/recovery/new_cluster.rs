@@ -33,6 +33,8 @@ pub(super) struct Target {
     pub(super) holds_state: bool,
     /// The running process that owns the store, if any.
     pub(super) process: Option<coracle_node::Groups>,
+    /// An index that the old cluster is known to have reached, even if the surviving data has not.
+    pub(super) issued: Index,
     /// The store's name, for errors.
     pub(super) place: String,
 }
@@ -117,10 +119,11 @@ impl FirstSnapshot {
         &mut self,
         from: &mut dyn Read,
         requested: Option<Revision>,
+        issued: Index,
         state: Option<Arc<dyn KvStore>>,
     ) -> Result<(BackupSummary, Position), RecoveryError> {
         let copy = BackupCopy::open(from).map_err(snapshot_error)?;
-        let last = Position { index: Index(copy.revision().0), term: Term(0) };
+        let last = Position { index: Index(copy.revision().0).max(issued), term: Term(0) };
         let start = start_position(last, requested, SystemTime::now())?;
         if let Some(kv) = state {
             self.redirect(kv, start.index)?;
@@ -128,12 +131,16 @@ impl FirstSnapshot {
         Ok((self.write_key_values(copy, start)?, start))
     }
 
-    fn write_key_values(&mut self, copy: BackupCopy<'_, '_>, start: Position) -> Result<BackupSummary, RecoveryError> {
+    pub(super) fn write_key_values(
+        &mut self,
+        copy: BackupCopy<'_, '_>,
+        start: Position,
+    ) -> Result<BackupSummary, RecoveryError> {
         copy.write(Revision(start.index.0), |bytes| self.write(bytes)).map_err(snapshot_error)
     }
 
-    /// Copies any state machine's snapshot from the cluster `old` to the cluster `new`, which begins at `start`.
-    /// Key-value data and an external state's head record their position, which must follow.
+    /// Copies a custom state machine's snapshot from the cluster `old` to the cluster `new`, which begins at `start`.
+    /// An external state's head records its position, which must follow.
     pub(super) fn copy_state(
         &mut self,
         from: &mut dyn Read,
@@ -141,10 +148,6 @@ impl FirstSnapshot {
         start: Position,
     ) -> Result<(), RecoveryError> {
         let mut piece = read_piece(from)?;
-        if LevelMachine::is_snapshot(&piece) {
-            let mut whole = Read::chain(&piece[..], from);
-            return self.write_key_values(BackupCopy::open(&mut whole).map_err(snapshot_error)?, start).map(drop);
-        }
         if piece.len() >= EXTERNAL_HEAD_BYTES && piece.starts_with(&[EXTERNAL_MARK, &old.0.to_le_bytes()].concat()) {
             let fields = [new.0, start.term.0].map(u64::to_le_bytes).concat();
             piece[EXTERNAL_MARK.len()..EXTERNAL_HEAD_BYTES].copy_from_slice(&fields);

@@ -10,6 +10,7 @@
 use std::time::SystemTime;
 
 use coracle_core::{ClusterId, Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
+use coracle_level::machine::BackupCopy;
 use coracle_node::{Configuration, internal::lost_writes, machine_record, record_recovery};
 use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
 use coracle_typed::{
@@ -36,6 +37,7 @@ pub(super) struct Survivor {
     group: GroupId,
     owner: MachineId,
     machine: Box<dyn StateMachine>,
+    is_custom: bool,
     /// The cluster that has lost its quorum.
     former: Option<ClusterId>,
     found: RecoveredLog,
@@ -62,6 +64,7 @@ pub(super) fn load_survivor(
     }
     let former = memberships(&before).next().map(|membership| membership.cluster);
     let owner = check_owner(target, group, custom.as_deref_mut())?;
+    let is_custom = custom.is_some();
     let mut machine = match custom {
         Some(custom) => custom,
         None => Box::new(open_key_values(&*store, group)?.0),
@@ -72,7 +75,7 @@ pub(super) fn load_survivor(
         let place = target.place_of(group);
         return Err(RecoveryError::DamagedLog { place, first: end.next(), last: found.last_index });
     }
-    Ok(Survivor { group, owner, machine, former, found, end })
+    Ok(Survivor { group, owner, machine, is_custom, former, found, end })
 }
 
 /// Recovers the key-value store beside a typed state machine, if its cluster has one (C38).
@@ -107,7 +110,7 @@ pub(super) fn recover_store(
 
 /// Turns a replica into a new cluster.
 pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<RestoredGroup, RecoveryError> {
-    let Survivor { group, owner, mut machine, former, found, end } = survivor;
+    let Survivor { group, owner, mut machine, is_custom, former, found, end } = survivor;
     let store = target.store.clone();
     let log = target.store.log();
     let entries_lost = found.last_index.0 - end.0;
@@ -122,7 +125,7 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
     let mut index = end.next();
     let term = Term(found.hard_state.term.max(last_term).0 + 1);
-    let start = start_position(Position { index: found.last_index, term }, None, SystemTime::now())?;
+    let start = start_position(Position { index: found.last_index.max(target.issued), term }, None, SystemTime::now())?;
     target.record_cluster(group, &membership)?;
     let marked = LogBatch {
         truncate_from: Some(index),
@@ -144,7 +147,13 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
 
     let mut snapshot = FirstSnapshot::begin(&*store, group)?;
     let cluster = membership.cluster;
-    snapshot.copy_state(&mut BackupReader::new(machine.snapshot()?), [cluster; 2], start)?;
+    let mut state = BackupReader::new(machine.snapshot()?);
+    if is_custom {
+        snapshot.copy_state(&mut state, [cluster; 2], start)?;
+    } else {
+        snapshot.write_key_values(BackupCopy::open(&mut state)?, start)?;
+    }
+    drop(state);
     if machine.external().is_some() {
         // An external state must name the new cluster before the log does.
         machine.flush()?;

@@ -181,7 +181,7 @@ pub(super) fn new_target(store: Arc<dyn Store>, place: String) -> Result<Target,
         cluster_name: String::new(),
         clusters: [].into(),
     };
-    Ok(Target { store, identity, is_new: true, holds_state: false, process: None, place })
+    Ok(Target { store, identity, is_new: true, holds_state: false, process: None, issued: Index::ZERO, place })
 }
 
 /// The backups that a restore accepts.
@@ -247,7 +247,8 @@ fn fill_group(
         let unknown = RecoveryError::Format { found: origin.format, supported: coracle_core::FORMAT_MAX };
         ClusterFormat::of(origin.format).ok_or(unknown)?;
         let membership = target.new_membership(origin.format)?;
-        let start = start_position(Position { index: origin.index, term: origin.term }, None, SystemTime::now())?;
+        let last = Position { index: origin.index.max(target.issued), term: origin.term };
+        let start = start_position(last, None, SystemTime::now())?;
         let mut frames = Frames { decoder: Some(&mut decoder), piece: Bytes::new(), failure: None };
         let copied = snapshot.copy_state(&mut frames, [origin.cluster, membership.cluster], start);
         frames.failure.map_or(copied, Err)?;
@@ -258,7 +259,7 @@ fn fill_group(
             // The rows get page checksums, which locks out older versions even if the backup came from one.
             target.identity.raise_format(ClusterFormat::V0_1_2.number());
         }
-        let (summary, start) = snapshot.copy_key_values(&mut decoder.rest, requested, state)?;
+        let (summary, start) = snapshot.copy_key_values(&mut decoder.rest, requested, target.issued, state)?;
         check_format(summary.format)?;
         (target.new_membership(summary.format)?, Index(summary.revision.0), start, Some(summary))
     };
@@ -308,7 +309,7 @@ impl CopiedStore {
     fn read(target: &Target, group: GroupId, backup: &mut dyn Read) -> Result<CopiedStore, RecoveryError> {
         check_unused(target, group)?;
         let mut snapshot = FirstSnapshot::begin(&*target.store, group)?;
-        let (summary, start) = snapshot.copy_key_values(backup, None, None)?;
+        let (summary, start) = snapshot.copy_key_values(backup, None, target.issued, None)?;
         check_format(summary.format)?;
         Ok(CopiedStore { group, snapshot, start, format: summary.format })
     }

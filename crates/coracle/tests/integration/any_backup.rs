@@ -11,10 +11,12 @@ use coracle::{
     BuildError, Builder, Configuration, External, ExternalError, ExternalState, Groups, MemoryNetwork, Recovery,
     RecoveryError, RestoredGroup, StartError,
     core::{Entry, EntryBatch, GroupId, Index, Term},
+    level::machine::{LevelMachine, LevelOptions},
     open_store,
     prelude::*,
     storage::{
-        Applied, LogBatch, Result as StorageResult, SnapshotReader, SnapshotSource, StatePosition, Store,
+        Applied, Intercepted, Interceptor, LogBatch, Result as StorageResult, SnapshotReader, SnapshotSource,
+        StatePosition, Store,
         faulty::{Fault, Faults, FaultyStore, Op},
     },
     typed::{Record, RecordChange, TypedExternal, TypedExternalState},
@@ -402,6 +404,69 @@ async fn c23_indexes_and_terms_never_repeat_after_restores_and_recoveries() {
         }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c23_restore_skips_past_an_abandoned_one_that_is_ahead_of_the_clock() {
+    for state in [State::KeyValue, State::Typed] {
+        let abandoned = Host::new(state.clone());
+        let node = abandoned.start().await.unwrap();
+        append(&node, "a").await;
+        let backup = backup_of(&node).await;
+        node.shutdown().await;
+        for _ in 0..3 {
+            abandoned.recover(abandoned.store.clone()).unwrap();
+        }
+        let (term, index) = issue(&abandoned).await[1];
+        let host = Host::new(state);
+        Recovery::from_store(host.store.clone()).unwrap().skip_past(index).restore(1, &backup[..]).unwrap();
+        let first = issue(&host).await[0];
+        assert!(first.0 > term && first.1 > index, "{first:?} after {term} and {index}");
+    }
+}
+
+/// Inverts the bits of a state machine's snapshots.
+struct Inverting;
+
+impl Interceptor for Inverting {
+    fn snapshot(&mut self, inner: &mut dyn StateMachine) -> StorageResult<Box<dyn SnapshotSource>> {
+        let mut source = inner.snapshot()?;
+        let mut bytes = Vec::new();
+        while let Some(piece) = source.read(1 << 20)? {
+            bytes.extend(piece.iter().map(|byte| !byte));
+        }
+        Ok(Box::new(Bytes::from(bytes)))
+    }
+
+    fn install(
+        &mut self,
+        inner: &mut dyn StateMachine,
+        index: Index,
+        from: &mut SnapshotReader<'_>,
+    ) -> StorageResult<()> {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes).unwrap();
+        bytes.iter_mut().for_each(|byte| *byte = !*byte);
+        inner.install(index, &mut &bytes[..])
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_value_store_whose_wrapper_changes_its_snapshots_is_recovered() {
+    let host = Host::new(State::KeyValue);
+    let wrapped = || {
+        let level = LevelMachine::open(host.store.kv(GroupId(1)).unwrap(), LevelOptions::default()).unwrap();
+        Intercepted::new(Box::new(level), Inverting)
+    };
+    let start = || host.builder(&MemoryNetwork::new(), 1).state_machine(wrapped()).build();
+    let node = start().await.unwrap();
+    node.db().put("text", "a").await.unwrap();
+    node.shutdown().await;
+    drop(node);
+    let recovered = Recovery::from_store(host.store.clone()).unwrap().recover_with(1, wrapped()).unwrap();
+    let node = start().await.unwrap();
+    assert_eq!(read(&node).await, "a");
+    assert!(node.db().put("text", "b").await.unwrap().0 > recovered.index.0);
 }
 
 /// Keeps its applied index inside its snapshots.

@@ -208,6 +208,14 @@ impl BackupSummary {
     }
 }
 
+/// Rewrites a snapshot's rows for a new cluster that starts at `revision`.
+pub(super) fn restart_at(revision: u64, rows: &mut Page) -> Result<()> {
+    deletions::restart_at(revision, rows);
+    // The new cluster has different members, and starts its own replica comparisons.
+    rows.retain(|(row, _)| row[..] != [comparison::COMPARISON]);
+    history::restart_at(revision, rows)
+}
+
 /// Converts a backup into a new cluster's first snapshot, at a later revision.
 ///
 /// Keys, leases and users keep their revisions and IDs. The record of past changes is dropped: the old cluster may have
@@ -253,10 +261,7 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
         let mut next = self.first;
         while let Some(mut rows) = next {
             summary.add(&rows, |_| Ok(()))?;
-            deletions::restart_at(revision.0, &mut rows);
-            history::restart_at(revision.0, &mut rows)?;
-            // The new cluster has different members, and starts its own replica comparisons.
-            rows.retain(|(row, _)| row[..] != [comparison::COMPARISON]);
+            restart_at(revision.0, &mut rows)?;
             writer.write_rows(&rows, &mut out);
             write(&out)?;
             out.clear();

@@ -213,8 +213,8 @@ impl Transfer {
             Stage::Header(buffer) => {
                 buffer.extend_from_slice(chunk);
                 if buffer.len() >= snapshot::HEADER_BYTES {
-                    let reader = Reader::open(buffer.split().reader())?;
-                    reader.check_revision(self.meta.last_included_index.0)?;
+                    let mut reader = Reader::open(buffer.split().reader())?;
+                    reader.move_to(self.meta.last_included_index.0)?;
                     self.stage = Stage::Frames(reader);
                 }
             }

@@ -428,7 +428,7 @@ impl StateMachine for LevelMachine {
 
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         let mut reader = snapshot::Reader::open(snapshot)?;
-        reader.check_revision(index.0)?;
+        reader.move_to(index.0)?;
         let mut converter = Converter::new(&*self.kv, index)?;
         self.replace(index, |kv| {
             while let Some(page) = reader.rows()? {

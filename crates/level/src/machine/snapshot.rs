@@ -27,6 +27,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
     LevelMachine,
+    backup::restart_at,
     collections::garbage::QueuedRows,
     format,
     head::{EXPIRING, StoredValue, ValueHead},
@@ -37,6 +38,8 @@ use super::{
 };
 use crate::{api::KeyRange, internal::probes};
 
+/// Half of the revisions that a restore skips at least. A snapshot that is behind by less is damaged.
+const SKIPPED_MIN: u64 = 500_000_000;
 pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 /// Snapshot version in cluster format 1.
 pub(super) const FIRST_VERSION: u8 = 2;
@@ -358,6 +361,8 @@ pub(super) struct Reader<R> {
     checksum: crc32fast::Hasher,
     pub(super) version: u8,
     pub(super) revision: u64,
+    /// The later revision at which a restored cluster starts with these rows.
+    moved_to: Option<u64>,
     rows: u64,
     /// Last key with a current value.
     last_key: Option<Bytes>,
@@ -374,8 +379,16 @@ pub(super) fn has_frame(bytes: &[u8]) -> bool {
 impl<R: Read> Reader<R> {
     pub(super) fn open(from: R) -> Result<Reader<R>> {
         let checksum = crc32fast::Hasher::new();
-        let mut reader =
-            Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None, format: V0_1_0 };
+        let mut reader = Reader {
+            from,
+            checksum,
+            version: VERSION,
+            revision: 0,
+            moved_to: None,
+            rows: 0,
+            last_key: None,
+            format: V0_1_0,
+        };
         let mut head = reader.take(HEADER_BYTES)?;
         let magic = head.split_to(MAGIC.len());
         if magic[..] != MAGIC[..] {
@@ -390,12 +403,15 @@ impl<R: Read> Reader<R> {
         Ok(reader)
     }
 
-    /// Checks that the snapshot was taken at this revision.
-    pub(super) fn check_revision(&self, expected: u64) -> Result<()> {
-        if self.revision == expected {
-            return Ok(());
+    /// Checks that the snapshot was taken at this revision, or moves it there if a restore has skipped ahead. A restore
+    /// cannot rewrite the snapshot itself if a wrapper may have changed its bytes.
+    pub(super) fn move_to(&mut self, revision: u64) -> Result<()> {
+        match revision.checked_sub(self.revision) {
+            Some(0) => {}
+            Some(SKIPPED_MIN..) => self.moved_to = Some(revision),
+            _ => return Err(damaged(format!("wrong revision {}, expected {revision}", self.revision))),
         }
-        Err(damaged(format!("wrong revision {}, expected {expected}", self.revision)))
+        Ok(())
     }
 
     /// Returns the next frame's rows, or `None` after the last frame.
@@ -434,6 +450,9 @@ impl<R: Read> Reader<R> {
             page.push((key, value));
         }
         self.rows += page.len() as u64;
+        if let Some(revision) = self.moved_to {
+            restart_at(revision, &mut page)?;
+        }
         Ok(page)
     }
 

@@ -13,7 +13,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Identifies one leadership, for [`Node::while_leader`]. A later leader's token is greater.
 ///
 /// That also holds across a restore or a recovery, which skips terms, so a receiver only needs to keep the highest
-/// `term`. Tokens from different groups, or from unrelated clusters, have no meaningful order.
+/// `term`. Only the clock orders two restores of one backup, unless the second uses `Recovery::skip_past`. Tokens from
+/// different groups, or from unrelated clusters, have no meaningful order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub struct FencingToken {
