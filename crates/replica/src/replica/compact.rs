@@ -182,6 +182,9 @@ impl Replica {
         }
         if self.options.raft.has_bug(Bug::CompactUnflushed) {
             self.compact_if_needed();
+        } else if self.compaction.is_durable && self.is_log_in_the_way() && self.is_flushed() {
+            // Each flush makes compaction due again, and nothing else limits the pace here.
+            self.compact_log();
         } else if self.compaction.is_durable {
             self.flush_state();
         } else if self.is_worth_a_snapshot() || is_short {
@@ -292,6 +295,10 @@ impl Replica {
     /// must not wait for that. A durable state that knows its size frees its log by shrinking instead.
     fn is_log_in_the_way(&self) -> bool {
         self.is_log_near_reserve() && (!self.compaction.is_durable || self.state_size().is_none())
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.applying.applied.flushed == self.applying.applied.applied
     }
 
     fn has_grown(&self) -> bool {
