@@ -31,8 +31,8 @@ const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 const PAGE_BYTES: usize = 10 << 20;
 /// Size up to which the pages that were read to measure a response are kept, rather than read again.
 const KEPT_BYTES_MAX: usize = 32 << 20;
-/// Time after which a large `serializable` list continues without a snapshot.
-const STALE_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a large list continues without a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of restarts when a compaction overtakes a read of the latest state.
 pub(crate) const RESTARTS_MAX: usize = 3;
 
@@ -82,7 +82,7 @@ pub(crate) async fn range(store: &Store, request: pb::RangeRequest) -> Result<Li
         }
         Ok(page) => {
             drop(page);
-            Ok(Listing::Paged(Box::new(Pages::open(store, at, query).await.map_err(status)?)))
+            Ok(Listing::Paged(Box::new(Pages::open(store, query).await.map_err(status)?)))
         }
         Err(Error::LimitExceeded { .. }) if query.sort_by != SortBy::Key => {
             let mut collector = Collector::new(store);
@@ -136,13 +136,12 @@ impl Cursor {
 
 impl Pages {
     /// Fixes the revision, and reads the first page again at it.
-    async fn open(store: &Store, at: ReadAt, mut query: RangeQuery) -> coracle_kv::Result<Pages> {
+    async fn open(store: &Store, mut query: RangeQuery) -> coracle_kv::Result<Pages> {
         let take_snapshot = async { Level::new(store.kv.clone()).snapshot().await.ok() };
-        let snapshot = match at {
-            _ if query.revision.is_some() => None,
-            // A snapshot needs a leader, and a stale read must work without one. The history then usually suffices.
-            ReadAt::Stale => timeout(STALE_SNAPSHOT_TIMEOUT, take_snapshot).await.ok().flatten(),
-            _ => take_snapshot.await,
+        let snapshot = match query.revision {
+            Some(_) => None,
+            // A snapshot needs a leader, and waits for expired keys in any range. The history usually suffices.
+            None => timeout(SNAPSHOT_TIMEOUT, take_snapshot).await.ok().flatten(),
         };
         // The permissions are checked once, when the revision is known.
         let latest = store.probe(&query.range).await?;

@@ -24,6 +24,7 @@ use super::{
     outbox::Outbox,
     portable,
     speculation::Speculation,
+    threads,
     turns::Turns,
 };
 use crate::{
@@ -129,7 +130,8 @@ impl Runner {
 
     /// Runs a procedure on the latest committed revision, and returns that too.
     pub(super) fn run_pinned(&self, job: &Job, turns: &Turns) -> Result<(Execution, Revision)> {
-        let snapshot = self.blocker.block_on(self.db.snapshot()).map_err(as_retryable)?;
+        let pin = threads::pin(&self.db, Some((&*self.replica, &*self.state)));
+        let snapshot = self.blocker.block_on(pin).map_err(as_retryable)?;
         probes::PROCEDURE_PINNED.widen();
         let source = self.source(Some(snapshot.revision()));
         let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);

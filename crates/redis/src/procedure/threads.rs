@@ -2,7 +2,10 @@
 
 use std::{cell::RefCell, sync::Arc};
 
-use coracle_kv::{Error, Level, Result, Revision, Snapshot};
+use coracle_kv::{
+    Error, Level, Result, Revision, Snapshot,
+    procedure::{LocalReplica, StateReader},
+};
 use coracle_listener::{Purpose, Reservation};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
@@ -29,11 +32,11 @@ impl Default for Threads {
 }
 
 /// Pins the latest revision. With the history, an ordinary snapshot would wait until all expired keys are deleted.
-async fn pin(caller: &Caller) -> Result<Snapshot> {
-    let replica = caller.replica.as_ref().filter(|(_, state)| state.has_history());
+pub(super) async fn pin(db: &Level, replica: Option<(&dyn LocalReplica, &dyn StateReader)>) -> Result<Snapshot> {
+    let replica = replica.filter(|(_, state)| state.has_history());
     match replica.and_then(|(replica, _)| replica.procedure_snapshots()) {
         Some(kv) => Level::new(kv).snapshot().await,
-        None => caller.db.snapshot().await,
+        None => db.snapshot().await,
     }
 }
 
@@ -54,7 +57,8 @@ pub(super) async fn run<T: Send + 'static>(
         let own = caller.account.thread().await;
         let script = if has_scripts { threads.scripts.clone().acquire_owned().await.ok() } else { None };
         let permits = (own, script, threads.all.clone().acquire_owned().await.ok());
-        let snapshot = if is_pinned { Some(pin(caller).await?) } else { None };
+        let replica = caller.replica.as_ref().map(|(replica, state)| (&**replica, &**state));
+        let snapshot = if is_pinned { Some(pin(&caller.db, replica).await?) } else { None };
         let at = snapshot.as_ref().map(|snapshot| snapshot.revision());
         let work = work.clone();
         let running = spawn_blocking(move || {
