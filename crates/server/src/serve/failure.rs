@@ -6,6 +6,7 @@ use coracle::{
     BuildError, Configuration, FoundingRefusal, JoinRefusal, Node, StartError, StopReason, StorageUrl,
     core::{ConfigError, Fatal},
     internal::lost_writes,
+    storage::StorageError,
 };
 
 use super::{
@@ -37,7 +38,11 @@ pub(crate) fn from_start_error(error: BuildError, args: &ServeArgs) -> Failure {
         _ => {}
     }
     let (text, commands) = next_steps::after_start(&error, args);
-    salvage::suggest(Failure::new(start_code(&error), message(&error)).steps(&text, commands), args.directory())
+    let code = match error {
+        BuildError::Storage(StorageError::Lost { .. }) => lost_writes_code(),
+        _ => start_code(&error),
+    };
+    salvage::suggest(Failure::new(code, message(&error)).steps(&text, commands), args.directory())
 }
 
 /// Returns an error's message, naming command-line options instead of library options.

@@ -88,7 +88,7 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
         StorageError::Lost { place, .. } => (
             "This node has lost acknowledged data and must not vote. To replace it, look up its ID with `coracle members`, remove it with `coracle leave`, \
              and start it with --join and a new namespace. With --replace-wiped on all nodes, a new namespace is enough. \
-             If the cluster has no quorum without it, restore a backup into a new namespace, or create a new cluster from the data that is left:"
+             If the cluster has no quorum without it, restore a backup into a new namespace, or create a new cluster from any data that is left:"
                 .to_owned(),
             vec![format!("coracle recover {}", quote(place))],
         ),

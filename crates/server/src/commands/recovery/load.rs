@@ -18,7 +18,7 @@ use coracle::{
     storage::StorageError,
 };
 use coracle_redis::copy::{Row, SCRIPTS, with_prefix, without_reserved};
-use futures_util::future::select_ok;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::{runtime::Handle, sync::mpsc};
@@ -139,12 +139,19 @@ async fn wall_time(client: &Client, level: &Level) -> Outcome<Option<SystemTime>
     };
     let now = log_time(level).await?;
     let log_start = async |endpoint: &String| {
-        client.check_reads(endpoint).await.map_err(drop)?;
-        client.inspect(endpoint).await.map_err(drop)?.log_start_ms.ok_or(())
+        client.check_reads(endpoint).await?;
+        Ok::<_, Failure>(client.inspect(endpoint).await?.log_start_ms)
     };
     let endpoints = client.endpoints();
-    let start = select_ok(endpoints.iter().map(|endpoint| Box::pin(log_start(endpoint)))).await.map(|(start, _)| start);
-    let millis = start.ok().and_then(|start| u64::try_from(now.as_millis()).ok()?.checked_add_signed(start));
+    let mut answers: FuturesUnordered<_> = endpoints.iter().map(log_start).collect();
+    // Without an answer, expired keys would come back.
+    let mut start = Err(Failure::new(Code::Unavailable, "no node has reported the cluster's clock"));
+    while !matches!(start, Ok(Some(_)))
+        && let Some(answer) = answers.next().await
+    {
+        start = answer.or(start);
+    }
+    let millis = start?.and_then(|start| u64::try_from(now.as_millis()).ok()?.checked_add_signed(start));
     Ok(millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis))))
 }
 
