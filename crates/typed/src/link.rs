@@ -60,6 +60,8 @@ pub struct Status {
     pub versions: Versions,
     /// Entries that this replica has skipped, but whose skip is not in the log yet.
     pub unconfirmed: BTreeSet<Index>,
+    /// The latest entry that a later release might not get past, so that a snapshot should cover it.
+    pub unreplayable: Index,
     /// The initial state's status.
     pub initial: Initial,
     /// The key-value store's record.

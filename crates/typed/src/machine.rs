@@ -30,8 +30,8 @@ pub trait TypedMachine: Send + 'static {
     /// A query's result.
     type Answer: Serialize + DeserializeOwned;
 
-    /// The highest version that this code supports, starting at 1. Raise it when you add a command or change what one
-    /// does.
+    /// The highest version that this code supports, starting at 1. Raise it when you add a command, change what one
+    /// does, or change how a command or the state is serialized, as by adding or removing a field.
     const VERSION: u32 = 1;
 
     /// Executes a committed command. A panic stops the node.
@@ -51,7 +51,7 @@ pub trait TypedMachine: Send + 'static {
     ///
     /// The default is [`VERSION`](TypedMachine::VERSION), so upgraded nodes can propose nothing until the upgrade is
     /// complete. Return the old version for unchanged commands to keep them available. A command that uses a new field
-    /// has changed, because older nodes ignore the field.
+    /// has changed, because it would suspend older nodes.
     fn command_version(command: &Self::Command) -> u32 {
         let _ = command;
         Self::VERSION

@@ -352,7 +352,7 @@ async fn every_order_counts_once_through_an_upgrade_from_0_1_4() {
     // The program gives up if its member is killed, and its order may still take effect.
     assert!(found.difference(&acknowledged).all(|id| id.starts_with(PROGRAM_PREFIX)));
     for endpoint in &cluster.endpoints {
-        assert_eq!(cluster.client().status(endpoint).await.unwrap().format, coracle::core::FORMAT_MAX);
+        assert_eq!(cluster.client().measure(endpoint).await.unwrap().format, coracle::core::FORMAT_MAX);
     }
     assert_eq!(cluster.client().verify(false).await.unwrap().verdict, "agreed");
 }

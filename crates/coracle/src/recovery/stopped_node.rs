@@ -45,9 +45,7 @@ impl StoppedNode {
         let place = || url.to_string();
         let options = StoreOptions { is_for_backup: true, ..*options };
         let (store, lost) = open_to_recover(url, &options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
-        let Some(identity) = store.identity()? else {
-            return Err(lost.map_or_else(|| RecoveryError::NoNode { place: place() }, |lost| lost.error().into()));
-        };
+        let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         check_format(identity.format())?;
         if !identity.clusters.contains_key(&GROUP) && identity.groups().next().is_some() {
             return Err(RecoveryError::OtherGroups { place: place() });

@@ -1,14 +1,14 @@
-//! The task that acts on a typed replica's status: it proposes the node's version, skips,
-//! early migrations and the initial state.
+//! The task that acts on a typed replica's status: it proposes the node's version, skips, early migrations and the
+//! initial state, and takes the snapshots that later releases need.
 
 use std::{
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
-use coracle_core::RejectReason;
+use coracle_core::{Index, RejectReason};
 use coracle_level::internal::Backoff;
-use coracle_node::{Consistency, Node, NodeEvent, RequestError, WeakNode};
+use coracle_node::{Consistency, Node, RequestError, WeakNode};
 use coracle_typed::{
     internal::{Encoding, Link},
     wire::{Command, Query},
@@ -30,9 +30,10 @@ pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> 
     let link = Arc::downgrade(link);
     async move {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut covered = Index::ZERO;
         loop {
             status.mark_unchanged();
-            match Box::pin(attempt(&node, &link)).await {
+            match Box::pin(attempt(&node, &link, &mut covered)).await {
                 Some(Err(_)) => sleep(backoff.next_pause()).await,
                 Some(Ok(())) if status.changed().await.is_ok() => {}
                 _ => return,
@@ -42,11 +43,25 @@ pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> 
 }
 
 /// Does whatever is due. Returns `None` once the node has stopped.
-async fn attempt(node: &WeakNode, link: &Weak<Link>) -> Option<Result<(), RequestError>> {
+async fn attempt(node: &WeakNode, link: &Weak<Link>, covered: &mut Index) -> Option<Result<(), RequestError>> {
     let node = node.upgrade()?;
     let link = link.upgrade()?;
     (node.is_running() && node.suspension().is_none()).then_some(())?;
-    Some(propose(&node, &link).await)
+    let replaced = cover_unreplayable(&node, &link, covered).await;
+    Some(propose(&node, &link).await.and(replaced))
+}
+
+/// Takes a snapshot if a later release might be unable to replay an entry after `covered`.
+async fn cover_unreplayable(node: &Node, link: &Link, covered: &mut Index) -> Result<(), RequestError> {
+    let index = link.status().borrow().unreplayable;
+    if index > *covered {
+        match node.snapshot_for_new_members().await {
+            // After a refusal, the node has raised the alarm.
+            Ok(_) | Err(RequestError::SnapshotRefused(_)) => *covered = index,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {

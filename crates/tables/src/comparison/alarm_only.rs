@@ -37,16 +37,32 @@ impl AlarmOnlyComparisons {
         Some(super::encode_reply(self.0.newest_round()))
     }
 
-    /// Returns the comparison's start index if applying `command` would finish it with a majority against `node`.
-    pub fn contradicts(&self, node: NodeId, command: &[u8]) -> Option<Index> {
+    /// Returns the comparison's start index and the majority's hash, if applying `command` would finish it with a
+    /// majority against `node`.
+    pub fn contradicts(&self, node: NodeId, command: &[u8]) -> Option<(Index, StateHash)> {
         let round = Self::finished_by(command).filter(|round| Some(*round) == self.open_round())?;
         self.0.open.as_ref()?.reports.get(&node.0).filter(|report| report.copy == SUSPENDABLE_COPY)?;
         let mut finished = self.clone();
         finished.apply(round, LogTime::ZERO, command)?;
         let replicas = finished.0.last?.replicas;
-        let has_majority = replicas.iter().any(|replica| replica.standing == Standing::Agrees);
+        let majority = replicas.iter().find(|replica| replica.standing == Standing::Agrees)?.hash?;
         let differs = replicas.iter().any(|replica| replica.id == node.0 && replica.standing == Standing::Differs);
-        (has_majority && differs).then_some(round)
+        differs.then_some((round, majority))
+    }
+
+    /// Returns whether the state that this process had at the running comparison's start agrees with `hash`. Blocks
+    /// until it is hashed.
+    pub fn has_matched(&self, feed: &ComparisonFeed, hash: StateHash) -> bool {
+        while feed.hashing().is_some() && feed.hash_piece().is_ok() {}
+        let state = feed.state();
+        let is_current = state.table.open.as_ref().map(|round| Index(round.index)) == self.open_round();
+        is_current && state.report.and_then(|report| report.hash).map(StateHash::deciding) == Some(hash.deciding())
+    }
+
+    /// Returns the comparison's start index and the part of the hash that decides it, if the command reports one.
+    pub fn reported_by(command: &[u8]) -> Option<(Index, (u32, u128))> {
+        let Message::Report { round, report, .. } = message(command)? else { return None };
+        Some((Index(round), report.hash?.deciding()))
     }
 
     /// Returns whether a command may start a comparison.

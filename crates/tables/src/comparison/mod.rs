@@ -118,6 +118,13 @@ pub struct StateHash {
     pub digest: u128,
 }
 
+impl StateHash {
+    /// Returns the part that decides a typed state machine's comparison.
+    fn deciding(self) -> (u32, u128) {
+        (self.version, self.digest >> 64)
+    }
+}
+
 impl Comparison {
     /// Returns whether a typed state machine's replicas agree only if sequence order and custom snapshot bytes are
     /// ignored. That is normal for a `HashSet` or a `BinaryHeap`, but not for a `Vec`.
@@ -127,9 +134,8 @@ impl Comparison {
 
     /// Returns whether another replica's hash differs from this one's, but only in the half that does not decide.
     fn is_reordered(&self, replica: &ComparedReplica) -> bool {
-        let deciding = |hash: StateHash| (hash.version, hash.digest >> 64);
         let mut others = self.replicas.iter().filter_map(|other| other.hash);
-        replica.hash.is_some_and(|own| others.any(|other| other != own && deciding(other) == deciding(own)))
+        replica.hash.is_some_and(|own| others.any(|other| other != own && other.deciding() == own.deciding()))
     }
 
     /// Turns a stored verdict into the reported one, which claims no agreement on anything that was not compared.

@@ -1,7 +1,7 @@
 //! Guards against releases that start from another initial state (C20).
 
 use coracle_core::Index;
-use coracle_storage::{Result, StorageError};
+use coracle_storage::StorageError;
 
 use super::{Ledger, Step, rows::Row};
 use crate::{

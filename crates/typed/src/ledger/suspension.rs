@@ -32,13 +32,15 @@ impl Written {
 impl Ledger {
     /// Fails if decoding has lost a field, unless this release has removed it or the application accepts the loss.
     #[inline]
-    pub(crate) fn check_loss(&self, index: Index, written: Written, ignored: Option<Ignored>) -> Result<()> {
+    pub(crate) fn check_loss(&mut self, index: Index, written: Written, ignored: Option<Ignored>) -> Result<()> {
         ignored.map_or(Ok(()), |ignored| self.check_ignored(index, written, &ignored))
     }
 
     #[cold]
-    fn check_ignored(&self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
-        let is_removed = !ignored.is_renamed && self.is_from_older_release(written) && !probes::REMOVAL_SUSPENDS.is_on();
+    fn check_ignored(&mut self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
+        let is_removed =
+            !ignored.is_renamed && self.is_from_older_release(written) && !probes::REMOVAL_SUSPENDS.is_on();
+        self.has_removed_data |= is_removed;
         if is_removed || index <= self.options.accepted || probes::LOST_FIELD_IGNORED.is_on() {
             return Ok(());
         }
@@ -49,7 +51,7 @@ impl Ledger {
         };
         let fix = match ignored.is_renamed {
             true => {
-                "if this release has renamed it, add #[serde(alias)]; if it replaces it, remove the old field one release earlier"
+                "if this release has renamed it, add #[serde(alias)]; if it was removed and another added, accept the loss"
             }
             false => "if this release has removed it, raise VERSION",
         };
@@ -59,6 +61,15 @@ impl Ledger {
             ignored.field,
             accept_hint(index),
         )))
+    }
+
+    /// Asks for a snapshot without the removed fields, once no rollback can need them. A later release that adds a
+    /// field beside them would take that for a rename.
+    pub(super) fn note_final_removal(&mut self) {
+        if self.has_removed_data && self.version() == self.link.supported() {
+            self.has_removed_data = false;
+            self.status.unreplayable = self.changed;
+        }
     }
 
     fn is_from_older_release(&self, written: Written) -> bool {
@@ -81,10 +92,10 @@ impl Ledger {
         let last_resort = match encoding {
             Encoding::Legacy if index <= self.options.accepted => return Ok(()),
             Encoding::Legacy => accept_hint(index),
-            Encoding::Lossless => format!("or {}", skip_hint(index)),
+            Encoding::Lossless => skip_hint(index),
         };
         Err(StorageError::Suspended(format!(
-            "cannot decode the command at index {index} as {name}: {why}; nothing is lost: if an older release wrote the command, roll this node back; if a newer one did, upgrade this node; otherwise start the state machine that owns the data, {last_resort}"
+            "cannot decode the command at index {index} as {name}: {why}; nothing is lost: if an older release wrote the command, roll this node back; if a newer one did, upgrade this node; otherwise start the state machine that owns the data; {last_resort}"
         )))
     }
 
@@ -95,7 +106,7 @@ impl Ledger {
     pub fn check_earlier_loss(&self) -> Result<()> {
         let Some((first, last)) = self.lost else { return Ok(()) };
         Err(StorageError::Suspended(format!(
-            "{} has skipped commands or fields that it could not decode, at indexes {first} to {last}; restart with an empty database and a release that can decode them, {}",
+            "{} has skipped commands or fields that it could not decode, at indexes {first} to {last}; restart with an empty database and a release that can decode them; version 0.1.4 also reported fields with #[serde(tag)], alias or skip_serializing_if, which were not lost; {}",
             self.link.type_name(),
             accept_hint(last),
         )))
@@ -103,18 +114,20 @@ impl Ledger {
 
     /// Returns the error for the entry at `index`, in which a majority contradicts this replica's state at `round`.
     ///
-    /// The replica never gets past this entry, so it meets it again after a restart. A peer's snapshot skips it.
+    /// The replica meets this entry again after a restart, and continues only if its replay matches the majority.
     #[cold]
     pub(super) fn contradicted(&self, index: Index, round: Index) -> StorageError {
         StorageError::Suspended(format!(
-            "the state of {} at index {round} has diverged from the majority's, according to the verdict at index {index}; make `apply` deterministic and the same on all nodes, then replace this node with an empty one",
+            "the state of {} at index {round} has diverged from the majority's, according to the verdict at index {index}; if this release serializes the state differently, roll it back and raise VERSION; otherwise make `apply` deterministic and the same on all nodes, and replace this node if a restart does not help",
             self.link.type_name(),
         ))
     }
 }
 
 fn accept_hint(index: Index) -> String {
-    format!("or accept the loss by restarting with accept_undecodable_up_to(Index({index}))")
+    format!(
+        "to accept the loss, restart with accept_undecodable_up_to(Index({index})), or with a later index if more entries are affected"
+    )
 }
 
 /// Returns the error that suspends a replica whose code is too old for `what`.

@@ -154,6 +154,14 @@ async fn c20_first_remote_query_in_a_new_cluster_sees_the_migrated_state() {
             1 << 20
         }
 
+        fn empty(&self) -> Plenty {
+            Plenty
+        }
+
+        fn try_cover(&mut self, _: usize) -> bool {
+            true
+        }
+
         async fn reserve(&mut self, _: usize) -> coracle::level::Result<()> {
             Ok(())
         }

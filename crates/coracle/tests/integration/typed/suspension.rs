@@ -227,7 +227,6 @@ async fn c29_contradicted_replica_is_suspended_across_restarts_until_it_is_repla
         assert_eq!(good.typed::<Till>().unwrap().propose(Sale { price: 1 }).await, Ok(101));
 
         cluster.isolate(0);
-        cluster.reconfigure(with::<Till>);
         let error = cluster.try_restart(0).await.unwrap_err();
         let expected = reason.split_once(" at index ").unwrap().1;
         assert!(
@@ -235,10 +234,71 @@ async fn c29_contradicted_replica_is_suspended_across_restarts_until_it_is_repla
             "{error}"
         );
         cluster.heal();
+        cluster.reconfigure(with::<Till>);
         good.leave(odd.id()).await.unwrap();
         let successor = cluster.node(cluster.add_node().await);
         assert_eq!(successor.typed::<Till>().unwrap().query(()).await, Ok(101));
         let comparison = good.verify().await.unwrap();
         assert_eq!((comparison.verdict, comparison.suspects), (Verdict::Agreed, vec![]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c29_contradicted_replica_continues_once_its_replay_matches_the_majority() {
+    let cluster = TestCluster::start_with(3, with::<Till>).await;
+    cluster.node(1).typed::<Till>().unwrap().propose(Sale { price: 100 }).await.unwrap();
+    // This release has another field, which is unused, but the same version.
+    cluster.reconfigure(with::<WithTips>);
+    let canary = cluster.restart(0).await;
+    assert_eq!(canary.verify().await.unwrap().verdict, Verdict::Diverged);
+    assert!(canary.suspended().await.unwrap().contains("roll it back and raise VERSION"));
+    cluster.reconfigure(with::<Till>);
+    let node = cluster.restart(0).await;
+    assert_eq!(node.typed::<Till>().unwrap().query(()).await, Ok(100));
+    assert_eq!(node.verify().await.unwrap().verdict, Verdict::Agreed);
+    cluster.reconfigure(with::<WithTips<2>>);
+    assert_eq!(cluster.restart(0).await.typed::<WithTips<2>>().unwrap().query(()).await, Ok((100, None)));
+}
+
+/// Has a new field where an earlier release had the tips.
+#[derive(Default, Serialize, Deserialize)]
+struct WithCount {
+    total: u64,
+    #[serde(default)]
+    count: u64,
+}
+
+impl TypedMachine for WithCount {
+    type Command = Sale;
+    type Reply = u64;
+    type Query = ();
+    type Answer = u64;
+    const VERSION: u32 = 3;
+
+    fn apply(&mut self, sale: Sale, _: &mut ApplyContext) -> u64 {
+        self.total += sale.price;
+        self.total
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.total
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_field_can_be_added_one_release_after_another_was_removed() {
+    let first = || Typed::new(WithTips::<1> { total: 0, tips: Some(5) });
+    let cluster = TestCluster::start_with(3, move |_, builder| builder.state_machine(first())).await;
+    cluster.node(0).typed::<WithTips>().unwrap().propose(tip(10, 1)).await.unwrap();
+    cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Till::<2>::default()).migrate_early()));
+    for index in 0..3 {
+        cluster.restart(index).await;
+    }
+    sleep(MINUTE).await;
+    cluster.reconfigure(with::<WithCount>);
+    for index in 0..3 {
+        assert_eq!(cluster.restart(index).await.typed::<WithCount>().unwrap().query(()).await, Ok(10));
+    }
+    let joined = cluster.node(cluster.add_node().await);
+    assert_eq!(joined.typed::<WithCount>().unwrap().query(()).await, Ok(10));
 }
