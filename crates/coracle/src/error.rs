@@ -78,10 +78,22 @@ pub enum BuildError {
     Storage(#[from] StorageError),
     /// The node failed to start.
     #[error(transparent)]
-    Start(#[from] StartError),
+    Start(StartError),
     /// The node stopped while it was [replaying its log](crate::Builder::state_machine).
     #[error("the node stopped during startup: {0}")]
     Stopped(StopReason),
+}
+
+impl From<StartError> for BuildError {
+    fn from(error: StartError) -> BuildError {
+        match error {
+            // A snapshot that the state machine refuses is reported like an entry.
+            StartError::Storage(StorageError::Suspended(reason)) => {
+                BuildError::Stopped(StopReason::Application(reason))
+            }
+            error => BuildError::Start(error),
+        }
+    }
 }
 
 impl From<Configuration> for BuildError {

@@ -78,7 +78,7 @@ impl Process {
         let boot_nonce = identity::random()?;
         let mut guard = CloseOnDrop { store: Some(store.clone()), transport: None, runtime: runtime.clone() };
         let (options, identity, store) = blocking(move || {
-            let identity = identity::establish(&*store, &options.cluster_name, group, None)?;
+            let identity = establish_identity(&*store, &options.cluster_name, group, None)?;
             Ok((options, identity, store))
         })
         .await?;
@@ -253,9 +253,22 @@ pub async fn identify(
     let mut guard = CloseOnDrop { store: Some(store.clone()), transport: None, runtime: None };
     let store = store.clone();
     let cluster_name = cluster_name.to_owned();
-    let identity = blocking(move || identity::establish(&*store, &cluster_name, group, new_id)).await?;
+    let identity = blocking(move || establish_identity(&*store, &cluster_name, group, new_id)).await?;
     guard.store = None;
     Ok(identity.node)
+}
+
+/// Returns the store's identity, unless the store has lost acknowledged writes.
+fn establish_identity(
+    store: &dyn Store,
+    cluster_name: &str,
+    group: Option<GroupId>,
+    new_id: Option<IdGenerator>,
+) -> Result<Identity, StartError> {
+    match lost_writes::find(store)? {
+        Some(mark) => Err(mark.into()),
+        None => identity::establish(store, cluster_name, group, new_id),
+    }
 }
 
 /// Closes the store and the transport if startup fails or is aborted. A call that waits for the store would otherwise

@@ -39,7 +39,8 @@
 //!
 //! After every reconnect, the store verifies that the server still has all acknowledged writes. If not, the store stops
 //! with [`StorageError::Lost`]. The loss is also recorded on the server, and no option opens the namespace again,
-//! because a node restarted there would have forgotten its votes. Only [`RedisStore::open_to_recover`] reaches its data.
+//! because a node restarted there would have forgotten its votes. Only [`RedisStore::open_to_recover`] reaches its
+//! data.
 //!
 //! # One store at a time
 //!

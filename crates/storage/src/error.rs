@@ -79,7 +79,8 @@ pub enum StorageError {
     #[error("{0}")]
     Application(String),
     /// The state machine cannot apply an entry or install a snapshot without losing data, or its state is known to be
-    /// wrong. The replica makes no further calls and serves no requests, but stores entries and votes until it restarts.
+    /// wrong. The replica makes no further calls and serves no requests, but stores entries and votes until it
+    /// restarts.
     #[error("{0}")]
     Suspended(String),
 }

@@ -142,8 +142,9 @@ impl Recovery {
     /// It also lets [`Recovery::recover_with`] replace a [missing key-value store](RecoveryError::StoreMissing) with an
     /// empty one, which has no users.
     ///
-    /// A node that has [lost writes](RecoveryError::LostWrites) needs this too. It starts again once all the groups that
-    /// it shares with other nodes are recovered. If a Redis server has lost them, one `Recovery` must recover all groups.
+    /// A node that has [lost writes](RecoveryError::LostWrites) needs this too. It starts again once all the groups
+    /// that it shares with other nodes are recovered. If a Redis server has lost them, one `Recovery` must recover all
+    /// groups.
     #[must_use]
     pub fn accept_data_loss(mut self) -> Recovery {
         self.accepts_data_loss = true;

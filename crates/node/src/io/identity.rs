@@ -7,10 +7,7 @@ use coracle_replica::{FormatLog, FormatSnapshots};
 use coracle_storage::{Identity, LogStore, SnapshotStore, StorageError, Store};
 use parking_lot::{Mutex, RwLock};
 
-use crate::{
-    bootstrap::lost_writes,
-    error::{Configuration, StartError},
-};
+use crate::error::{Configuration, StartError};
 
 /// Group into which backups are restored.
 const RESTORED_GROUP: GroupId = GroupId(1);
@@ -19,16 +16,13 @@ const RESTORED_GROUP: GroupId = GroupId(1);
 pub type IdGenerator = Box<dyn FnOnce() -> NodeId + Send + Sync>;
 
 /// Reads the store's identity, or creates and persists it in a new store. A new store must contain neither a log for
-/// `group` nor a partly restored backup. Refuses a store that has lost acknowledged writes.
+/// `group` nor a partly restored backup.
 pub(crate) fn establish(
     store: &dyn Store,
     cluster_name: &str,
     group: Option<GroupId>,
     new_id: Option<IdGenerator>,
 ) -> Result<Identity, StartError> {
-    if let Some(mark) = lost_writes::find(store)? {
-        return Err(mark.into());
-    }
     let Some(identity) = store.identity()? else {
         if let Some(group) = group
             && !store.log().recover(group, 0)?.is_empty()

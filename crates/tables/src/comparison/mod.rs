@@ -16,16 +16,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::feed::ComparisonFeed;
 #[doc(hidden)]
 pub use self::{
     alarm_only::AlarmOnlyComparisons,
     comparer::{Comparer, ComparerOptions},
     feed::{Hashing, Pace},
-    order::OrderHashes,
     protocol::*,
     room::{RoomRequest, Shortage},
 };
+pub use self::{feed::ComparisonFeed, order::OrderHashes};
 use crate::Revision;
 
 /// First cluster format that can compare replicas.
@@ -72,8 +71,8 @@ pub enum Verdict {
     /// A typed state machine's replicas differ. Those that a majority contradicts are suspended. Nothing is rebuilt,
     /// because the cause is usually in the application, and the majority need not be right.
     Diverged,
-    /// A typed state machine's replicas may or may not agree. Either they [differ in order](Comparison::differs_in_order)
-    /// only, or a periodic comparison has not read their external states.
+    /// A typed state machine's replicas may or may not agree. Either they [differ in
+    /// order](Comparison::differs_in_order) only, or a periodic comparison has not read their external states.
     // Never stored: the table holds `Agreed` or `Incomplete`, as in earlier releases.
     Inconclusive,
 }

@@ -13,9 +13,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::expiry::ReplyExpiry;
 #[doc(hidden)]
 pub use self::{
-    expiry::ReplyExpiry,
     standalone::SessionTable,
     table::{Admission, Rejection, Sessions},
 };

@@ -32,15 +32,14 @@ impl Written {
 impl Ledger {
     /// Fails if decoding has lost a field, unless this release has removed it or the application accepts the loss.
     #[inline]
-    pub(crate) fn check_loss(&mut self, index: Index, written: Written, ignored: Option<Ignored>) -> Result<()> {
+    pub(crate) fn check_loss(&self, index: Index, written: Written, ignored: Option<Ignored>) -> Result<()> {
         ignored.map_or(Ok(()), |ignored| self.check_ignored(index, written, &ignored))
     }
 
     #[cold]
-    fn check_ignored(&mut self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
+    fn check_ignored(&self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
         let is_removed =
             !ignored.is_renamed && self.is_from_older_release(written) && !probes::REMOVAL_SUSPENDS.is_on();
-        self.has_removed_data |= is_removed;
         if is_removed || index <= self.options.accepted || probes::LOST_FIELD_IGNORED.is_on() {
             return Ok(());
         }
@@ -51,7 +50,7 @@ impl Ledger {
         };
         let fix = match ignored.is_renamed {
             true => {
-                "if this release has renamed it, add #[serde(alias)]; if it was removed and another added, accept the loss"
+                "if this release has renamed it, add #[serde(alias)]; if it was removed and another added, nothing is lost"
             }
             false => "if this release has removed it, raise VERSION",
         };
@@ -61,15 +60,6 @@ impl Ledger {
             ignored.field,
             accept_hint(index),
         )))
-    }
-
-    /// Asks for a snapshot without the removed fields, once no rollback can need them. A later release that adds a
-    /// field beside them would take that for a rename.
-    pub(super) fn note_final_removal(&mut self) {
-        if self.has_removed_data && self.version() == self.link.supported() {
-            self.has_removed_data = false;
-            self.status.unreplayable = self.changed;
-        }
     }
 
     fn is_from_older_release(&self, written: Written) -> bool {

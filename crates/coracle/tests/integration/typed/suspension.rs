@@ -149,7 +149,9 @@ async fn c20_old_build_does_not_start_on_a_snapshot_or_an_initial_state_with_ano
             cluster.node(0).snapshot().await.unwrap();
         }
         cluster.reconfigure(with::<Till>);
-        let error = cluster.try_restart(0).await.unwrap_err().to_string();
+        let Err(BuildError::Stopped(StopReason::Application(error))) = cluster.try_restart(0).await else {
+            panic!("the {what} has not stopped the start")
+        };
         let parts = [&format!("\"tips\" in the {what} at index "), "raise VERSION", "accept_undecodable_up_to"];
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
         cluster.reconfigure(with::<WithTips>);

@@ -171,7 +171,8 @@ pub(super) struct Last {
     heading: String,
     #[serde(alias = "pages")]
     texts: Vec<String>,
-    #[serde(default)]
+    // Otherwise, skipping the second release would remove one field and add another at once.
+    #[serde(default, skip_serializing_if = "Notes::is_empty")]
     notes: Notes,
 }
 
