@@ -368,7 +368,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), at: prop::sample::Index) {
-        let mut machine = started::<1>();
+        let mut machine = started::<1>().accept_undecodable_up_to(Index::MAX);
         let once = IdempotencyKey { session: SessionId(2), sequence: 1, floor: 0 };
         let entries = [Command::Apply { once: Some(once), version: 1, encoding: Legacy, payload: &bytes }.encode(), bytes.clone().into()];
         prop_assert_eq!(apply(&mut machine, entries.map(Entry::command)).unwrap().len(), 2);

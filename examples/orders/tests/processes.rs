@@ -100,7 +100,9 @@ impl Cluster {
         program.arg("serve").args(&arguments);
         if release == 2 {
             program = Program::new(env::current_exe().unwrap());
-            program.arg("--nocapture").env(SECOND_RELEASE, arguments.join("\n"));
+            program
+                .args(["--nocapture", "no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_restore"])
+                .env(SECOND_RELEASE, arguments.join("\n"));
         }
         self.starts += 1;
         let log = self.folder.join(format!("{at}.{}.log", self.starts));

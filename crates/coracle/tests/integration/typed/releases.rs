@@ -315,13 +315,13 @@ async fn c20_incompatible_build_fails_at_startup() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c20_requests_say_why_the_node_has_stopped() {
+async fn c20_requests_say_why_the_node_is_suspended() {
     let release =
         |index, builder| if index == 0 { with::<Broken>(index, builder) } else { with::<One>(index, builder) };
     let cluster = TestCluster::start_with(3, release).await;
     let account = cluster.node(0).typed::<Broken>().unwrap();
     cluster.node(1).typed::<One>().unwrap().propose(First::Deposit { cents: 1 }).await.unwrap();
-    let StopReason::Application(reason) = cluster.node(0).stopped().await else { panic!("unexpected stop reason") };
+    let reason = suspension(cluster.node(0)).await;
     assert!(account.query(()).await.unwrap_err().to_string().contains(&reason));
     let failed = Some(TypedError::Failed(reason));
     assert_eq!(account.propose(Incompatible::Deposit { cents: 1, currency: String::new() }).await.err(), failed);
