@@ -13,7 +13,8 @@ async fn cloned(archive: &Archive) -> [Arc<dyn Store>; 2] {
     let original = memory_store();
     let node = single(&original).archive(archive.clone()).build().await.unwrap();
     count(&node, 5).await;
-    sleep(MINUTE).await;
+    // The cluster is idle once the replies have expired.
+    sleep(HOUR + MINUTE).await;
     node.shutdown().await;
 
     let clone = memory_store();

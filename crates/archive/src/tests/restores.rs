@@ -152,7 +152,8 @@ async fn idle_cluster_uploads_nothing_and_does_not_keep_its_node_running() {
     let bucket = Bucket::default();
     let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
     count(&node, 1).await;
-    sleep(2 * MINUTE).await;
+    // One more entry drops the reply.
+    sleep(HOUR + 2 * MINUTE).await;
     let names = bucket.names("");
     sleep(2 * HOUR).await;
     assert_eq!(bucket.names(""), names);

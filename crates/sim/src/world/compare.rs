@@ -104,6 +104,7 @@ impl World {
         match comparison.verdict {
             Verdict::Agreed if had_alarm => self.report.milestones.count("a diverged replica has converged again"),
             Verdict::Agreed => self.reach(Milestone::ReplicasAgreed),
+            Verdict::Inconclusive => self.report.milestones.count("a comparison was inconclusive"),
             Verdict::Rebuilding => self.report.milestones.count("a comparison has found a diverged replica"),
             _ => {}
         }

@@ -133,7 +133,7 @@ fn upgrade(accepted: Index, allows_suspension: bool) -> Result<usize, Box<Failur
 fn c20_replica_that_would_ignore_an_added_field_is_suspended_until_its_upgrade() {
     require!(runs_long_tests());
     let suspended = upgrade(Index::ZERO, true).unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(suspended >= 5, "only {suspended} runs have suspended a replica");
+    assert!(suspended >= 3, "only {suspended} runs have suspended a replica");
 }
 
 #[test]

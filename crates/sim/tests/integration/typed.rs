@@ -288,7 +288,7 @@ fn c29_comparison_alone_finds_a_nondeterministic_machine() {
         assert!(failure.violation.what.contains("verdict: Diverged"), "{failure}");
     }
     let lenient = compared::<true>(false).unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(lenient.milestones.of("all replicas agreed in a comparison") > 0, "{lenient}");
+    assert!(lenient.milestones.of("a comparison was inconclusive") > 0, "{lenient}");
 }
 
 /// A typed state machine with a deliberate bug.

@@ -332,9 +332,10 @@ async fn c28_unnamed_machine_refuses_another_application_but_not_a_renamed_type(
     counting!(Gate, visitors);
     let cluster = TestCluster::start_with(1, |_, builder| builder.state_machine(Typed::new(Shop::default()))).await;
     cluster.node(0).typed::<Shop>().unwrap().propose(()).await.unwrap();
+    cluster.node(0).snapshot().await.unwrap();
     cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Gate::default())));
     let error = cluster.try_restart(0).await.unwrap_err().to_string();
-    assert!(error.contains("owns the data"), "{error}");
+    assert!(error.contains("start the state machine that owns"), "{error}");
     cluster.reconfigure(|_, builder| builder.state_machine(Typed::new(Renamed::default())));
     assert_eq!(cluster.restart(0).await.typed::<Renamed>().unwrap().query(()).await, Ok(1));
 }
