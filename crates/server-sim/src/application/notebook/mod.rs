@@ -53,7 +53,7 @@ impl Application {
             STARTED.lock().insert(self.host, release);
             let node = match self.start_or_replace(GROUP, || self.notebook(release)).await {
                 Ok(node) => Some(node),
-                Err(BuildError::Stopped(StopReason::Application(reason))) if reason.contains(" index ") => {
+                Err(BuildError::Stopped(StopReason::Application(reason))) if !reason.contains("panicked") => {
                     self.report_refusal(release, "notebook starts refused", reason);
                     None
                 }
