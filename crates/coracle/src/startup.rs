@@ -49,7 +49,7 @@ impl Node {
 
     async fn replay_log(&self, waits: &LeaderWaits) -> Result<(), BuildError> {
         // A cluster that has just been bootstrapped has nothing to replay.
-        if self.raft_status().last_index == Index(1) {
+        if self.raft_status().last_index == Index(1) && !self.lacks_initial_state() {
             return Ok(());
         }
         self.replay_committed().await?;
@@ -71,6 +71,7 @@ impl Node {
         // task takes the snapshot once it has caught up.
         let is_declaration = |data: &[u8]| matches!(Command::decode(data), Some(Command::Declare(_)));
         if self.lacks_initial_state()
+            && self.raft_status().applied_index > Index::ZERO
             && !self.has_unapplied(is_declaration).await
             && let Err(error) = self.snapshot_for_new_members().await
         {
@@ -78,10 +79,12 @@ impl Node {
         }
     }
 
-    /// Returns whether the applied entries depend on the value that the application has passed.
+    /// Returns whether the entries depend on the value that the application has passed, and the log will not store it.
     fn lacks_initial_state(&self) -> bool {
-        let initial = self.typed_link().map(|link| link.initial());
-        initial.is_some_and(|initial| !initial.is_unused() && initial.is_at_risk(self.raft_status().base_index))
+        self.typed_link().is_some_and(|link| {
+            let initial = link.initial();
+            (!initial.is_unused() || link.is_initial_oversized()) && initial.is_at_risk(self.raft_status().base_index)
+        })
     }
 
     pub(crate) fn initial_state_problem(&self) -> Option<Problem> {

@@ -104,7 +104,7 @@ pub(crate) fn typed(data: &[u8]) {
 
 /// Checks that every decoded value round-trips.
 fn value(data: &[u8]) {
-    if let Ok((value, encoded)) = reencode::<Value>(data) {
+    if let Ok((value, encoded)) = reencode::<Value>(data, |_| false) {
         assert_eq!(Encoding::Lossless.decode(&encoded), Ok(value), "a remote request keeps its meaning");
     }
     for encoding in [Encoding::Legacy, Encoding::Lossless] {

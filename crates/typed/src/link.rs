@@ -198,6 +198,11 @@ impl Link {
         self.initial().entry(self.initial_value()?)
     }
 
+    /// Returns whether the application's initial state is known not to fit into the log.
+    pub fn is_initial_oversized(&self) -> bool {
+        self.initial_value.get().is_some_and(Option::is_none)
+    }
+
     pub(crate) fn initial_value(&self) -> Option<&[u8]> {
         self.initial_value.get()?.as_deref()
     }

@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     CustomSnapshot,
     codec::{Decoded, Encoding, Ignored, encode_comparable},
-    compare::{Dump, StateCopy, order::order_hashes},
+    compare::{Dump, StateCopy, order::order_hashes, simulated_hash},
     related,
 };
 
@@ -18,6 +18,10 @@ use crate::{
 pub(crate) type Form = (u32, Encoding);
 /// The form of an initial state.
 pub(crate) const INITIAL: Form = (1, Encoding::Lossless);
+
+/// Number of times that a contradicted state is loaded again. Each shows a set of two in another order half of the
+/// time.
+const RELOADS: usize = 20;
 
 /// Loads a serialized state into a separate value, and drops it. Fails if that loses data.
 pub(crate) type Trial = Box<dyn FnOnce(&[u8]) -> Result<(), String> + Send>;
@@ -30,6 +34,10 @@ pub(crate) trait StateStorage<M>: Send + Sync {
     /// Returns the order of the sequences in each field, if the state has visible fields.
     fn order_hashes(&self, _: &M) -> OrderHashes {
         OrderHashes::new()
+    }
+    /// Returns whether copies of the state hash alike. They do not if a `HashSet` is serialized as text, for example.
+    fn has_one_hash(&self, _: &M, _is_exact: bool) -> bool {
+        true
     }
     /// Returns the serialized initial state, if it is known.
     fn initial(&self, machine: &M) -> Option<Vec<u8>>;
@@ -75,6 +83,17 @@ impl<M: Serialize + DeserializeOwned> StateStorage<M> for WithSerde {
 
     fn order_hashes(&self, machine: &M) -> OrderHashes {
         order_hashes(machine)
+    }
+
+    fn has_one_hash(&self, machine: &M, is_exact: bool) -> bool {
+        let mut saved = Vec::new();
+        let is_saved = self.save(machine, INITIAL, &mut saved).is_ok();
+        let hash = || {
+            let loaded = decode::<M>(INITIAL.1, &saved).ok()?.value;
+            simulated_hash(self.copy(&loaded, INITIAL).ok()?, 0, is_exact)
+        };
+        let first = hash();
+        !is_saved || (0..RELOADS).all(|_| hash() == first)
     }
 
     fn initial(&self, _: &M) -> Option<Vec<u8>> {

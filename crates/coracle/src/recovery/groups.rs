@@ -139,6 +139,8 @@ impl Recovery {
     /// Lets a recovery discard a corrupt log entry and all later entries, including acknowledged writes. By default, it
     /// fails with [`RecoveryError::DamagedLog`] and keeps them.
     ///
+    /// A typed replica that a majority has contradicted needs it too, because its state may be wrong.
+    ///
     /// It also lets [`Recovery::recover_with`] replace a [missing key-value store](RecoveryError::StoreMissing) with an
     /// empty one, which has no users.
     ///

@@ -69,11 +69,20 @@ pub(super) fn load_survivor(
         Some(custom) => custom,
         None => Box::new(open_key_values(&*store, group)?.0),
     };
+    let link = Link::of(&*machine).inspect(|link| link.set_recovering());
+    if let Some(link) = link.as_ref().filter(|_| !accepts_data_loss) {
+        // A replica that the majority has contradicted must not become the new cluster (C29).
+        link.comparisons().attach(target.identity.node, 0);
+    }
     let found = load_state(target, group, &mut *machine)?;
     let end = readable_end(&found.damaged, machine.applied().applied, found.last_index);
     if end < found.last_index && !accepts_data_loss {
         let place = target.place_of(group);
         return Err(RecoveryError::DamagedLog { place, first: end.next(), last: found.last_index });
+    }
+    if link.is_some() {
+        // A release that cannot apply the committed entries fails before anything has changed.
+        apply_log(&*log, group, &mut *machine, found.hard_state.commit_index.min(end))?;
     }
     Ok(Survivor { group, owner, machine, is_custom, former, found, end })
 }
@@ -118,7 +127,7 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
         tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
     }
 
-    let link = Link::of(&*machine).inspect(|link| link.set_recovering());
+    let link = Link::of(&*machine);
     let may_skip = link.as_ref().is_some_and(|link| !link.options().skips.is_empty());
     let format = memberships(&found).map(Membership::format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
     let membership = target.new_membership(format.unwrap_or(1))?;

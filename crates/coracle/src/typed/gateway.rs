@@ -84,7 +84,8 @@ impl CheckedCommand {
     /// # Errors
     /// [`Error::Unsupported`] if the client's release is newer, and the command may mean something else there.
     pub fn new<P: Protocol>(command: &[u8], claimed_version: u32) -> Result<(P::Command, CheckedCommand)> {
-        let (command, payload) = reencode::<P::Command>(command).map_err(|why| undecodable("command", &why))?;
+        let is_older = |command: &P::Command| claimed_version < P::required_version(command);
+        let (command, payload) = reencode(command, is_older).map_err(|why| undecodable("command", &why))?;
         let own_version =
             if probes::CLAIMED_VERSION_TRUSTED.is_on() { claimed_version } else { P::required_version(&command) };
         if !(own_version.min(1)..=own_version).contains(&claimed_version) {
@@ -106,13 +107,15 @@ impl CheckedQuery {
     /// # Errors
     /// See [`CheckedCommand::new`].
     pub fn new<P: Protocol>(query: &[u8]) -> Result<(P::Query, CheckedQuery)> {
-        let (query, payload) = reencode::<P::Query>(query).map_err(|why| undecodable("query", &why))?;
+        let (query, payload) = reencode::<P::Query>(query, |_| false).map_err(|why| undecodable("query", &why))?;
         Ok((query, CheckedQuery(payload)))
     }
 }
 
 fn undecodable(what: &str, why: &str) -> Error {
-    Error::Unsupported(format!("cannot deserialize the {what}: {why}; upgrade the nodes before their clients"))
+    Error::Unsupported(format!(
+        "cannot deserialize the {what}: {why}; upgrade the nodes before their clients, or the clients if the nodes' release has removed this"
+    ))
 }
 
 /// A typed state machine's entry point for a server. Each method fails with the error for one attempt.

@@ -342,7 +342,8 @@ pub trait StateReader: Send + Sync {
     fn probable_time(&self) -> Duration;
 
     /// Returns the earliest and the latest Unix time, in milliseconds, at which that clock can have read zero. Returns
-    /// `None` unless a majority of the voters agrees on the time of day (C41).
+    /// `None` until a majority of the voters has agreed on the time of day (C41). While none does, the latest is
+    /// `i64::MAX`.
     fn unix_start(&self) -> Option<(i64, i64)> {
         None
     }

@@ -313,7 +313,8 @@ impl LevelMachine {
         if totals.time != time || self.expiry.current.is_some() {
             totals.reading = (self.expiry.current.map_or(time, |current| outages.key_time(current)), Instant::now());
         }
-        totals.origin = outages.origin();
+        // Log time never outruns wall time, so the last agreed start stays a lower bound while the clocks disagree.
+        totals.origin = outages.origin().or(totals.origin.map(|last| WallTime { latest: i64::MAX, ..last }));
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
         (totals.generation, totals.applied) = (totals.generation + 1, Revision(self.applied.0));
         totals.rooms = [Margin::None, Margin::Half, Margin::Full].map(|margin| self.size.room(margin));

@@ -88,7 +88,7 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
         StorageError::Lost { place, .. } => (
             "This node has lost acknowledged data and must not vote. To replace it, look up its ID with `coracle members`, remove it with `coracle leave`, \
              and start it with --join and a new namespace. With --replace-wiped on all nodes, a new namespace is enough. \
-             If the cluster has no quorum without it, restore a backup into a new namespace, or create a new cluster from any data that is left:"
+             If the cluster has no quorum without it, restore a backup into a new namespace, or, unless the namespace is empty, create a new cluster from the data that is left:"
                 .to_owned(),
             vec![format!("coracle recover {}", quote(place))],
         ),
@@ -189,8 +189,9 @@ fn replace(args: &ServeArgs, member: NodeId, endpoints: Option<&str>, join: &str
 /// Returns the steps that replace a node whose data is older than what it has acknowledged.
 pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
     let (place, commands) = replace_member(args, status);
+    let namespace = if args.directory().is_none() { ", and give --storage a new namespace" } else { "" };
     let text = format!(
-        "The node has lost writes that it acknowledged, for example because its disk was restored from a backup. Its data is no longer usable, and a restart would fail again. If the other members have no quorum without it, run `coracle recover` on the most up-to-date one. Otherwise, replace the node{place}:"
+        "The node has lost writes that it acknowledged, for example because its disk was restored from a backup. Its data is no longer usable, and a restart would fail again. If the other members have no quorum without it, run `coracle recover` on the most up-to-date one. Otherwise, replace the node{place}{namespace}:"
     );
     (text, commands)
 }

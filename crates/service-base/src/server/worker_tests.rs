@@ -203,3 +203,27 @@ async fn c22_callers_queue_for_replies_that_exceed_their_session() {
     let entries = cluster.node(0).raft_status().last_index.0;
     assert!(entries < 4 * 128 * 3, "the callers have retried instead of waiting: {entries} entries");
 }
+
+#[test]
+fn c39_old_workers_command_may_have_a_field_that_the_nodes_have_removed() {
+    #[derive(Serialize, Deserialize)]
+    struct Sale {
+        price: u8,
+    }
+    #[derive(Default, Serialize, Deserialize)]
+    struct Till;
+    impl TypedMachine for Till {
+        const VERSION: u32 = 2;
+        type Command = Sale;
+        type Reply = ();
+        type Query = ();
+        type Answer = ();
+
+        fn apply(&mut self, _: Sale, _: &mut ApplyContext) {}
+
+        fn query(&self, (): ()) {}
+    }
+    let check = |version| coracle::internal::CheckedCommand::new::<Till>(b"\x82\xa5price\x01\xa4note\xa1x", version);
+    assert_eq!(check(1).map(|(sale, _)| sale.price).ok(), Some(1));
+    assert!(check(2).is_err_and(|error| error.to_string().contains("unknown field \"note\"")));
+}

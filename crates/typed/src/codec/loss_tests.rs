@@ -224,7 +224,7 @@ fn losses<T: Serialize + DeserializeOwned>(value: &impl Serialize) -> [Option<Ig
     let bytes = encoded(value);
     let command = Lossless.decode_command::<T>(&bytes).unwrap().ignored;
     let expected = command.as_ref().map(|lost| format!("unknown field {:?}", lost.field));
-    assert_eq!(reencode::<T>(&bytes).err(), expected);
+    assert_eq!(reencode::<T>(&bytes, |_| false).err(), expected);
     [command, Lossless.decode_state::<T>(&bytes).unwrap().ignored]
 }
 

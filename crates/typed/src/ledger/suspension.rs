@@ -32,15 +32,22 @@ impl Written {
 impl Ledger {
     /// Fails if decoding has lost a field, unless this release has removed it or the application accepts the loss.
     #[inline]
-    pub(crate) fn check_loss(&self, index: Index, written: Written, ignored: Option<Ignored>) -> Result<()> {
+    pub(crate) fn check_loss(&mut self, index: Index, written: Written, ignored: Option<Ignored>) -> Result<()> {
         ignored.map_or(Ok(()), |ignored| self.check_ignored(index, written, &ignored))
     }
 
     #[cold]
-    fn check_ignored(&self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
+    fn check_ignored(&mut self, index: Index, written: Written, ignored: &Ignored) -> Result<()> {
         let is_removed =
             !ignored.is_renamed && self.is_from_older_release(written) && !probes::REMOVAL_SUSPENDS.is_on();
-        if is_removed || index <= self.options.accepted || probes::LOST_FIELD_IGNORED.is_on() {
+        if is_removed || probes::LOST_FIELD_IGNORED.is_on() {
+            return Ok(());
+        }
+        if index <= self.options.accepted {
+            // The next start then needs no option.
+            if !self.is_external() {
+                self.note_unreplayable(index);
+            }
             return Ok(());
         }
         let what = match written {
@@ -50,7 +57,7 @@ impl Ledger {
         };
         let fix = match ignored.is_renamed {
             true => {
-                "if this release has renamed it, add #[serde(alias)]; if it was removed and another added, nothing is lost"
+                "if this release has renamed it, keep the old name with #[serde(rename)]; if it was removed and another added, nothing is lost"
             }
             false => "if this release has removed it, raise VERSION",
         };
@@ -60,6 +67,15 @@ impl Ledger {
             ignored.field,
             accept_hint(index),
         )))
+    }
+
+    /// Asks the node for a snapshot that covers the entry at `index`, which a later start might not get past.
+    pub(crate) fn note_unreplayable(&mut self, index: Index) {
+        self.status.unreplayable = index;
+    }
+
+    pub(super) fn is_external(&self) -> bool {
+        self.changes.is_some()
     }
 
     fn is_from_older_release(&self, written: Written) -> bool {

@@ -432,3 +432,21 @@ async fn c20_member_that_missed_the_first_command_does_not_replay_onto_another_v
     cluster.reconfigure(|_, builder| builder.state_machine(tickets(5)));
     assert_eq!(sales(&cluster.restart(2).await).await, (8, 10));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c20_founder_stores_an_oversized_initial_state_before_it_starts() {
+    let network = MemoryNetwork::new();
+    let stores = [(); 3].map(|()| coracle::open_store(&"memory:".parse().unwrap()).unwrap());
+    let peers = ["/memory/1", "/memory/2", "/memory/3"];
+    let start = |at: usize, limit| {
+        let large = Tickets { limit, terms: "x".repeat(1_100_000), ..Tickets::default() };
+        let builder = Node::builder().network(&network).address(peers[at]).store(stores[at].clone()).peers(peers);
+        // The start waits for a leader for three such timeouts.
+        let builder = builder.options(|it| it.replica.raft.election_timeout_max = Duration::from_secs(5));
+        builder.state_machine(Typed::new(large)).build()
+    };
+    let stop_at_once = async { start(2, 10).await.unwrap().shutdown().await };
+    let (first, _second, _) = tokio::join!(start(0, 10), start(1, 10), stop_at_once);
+    sell_eight(&first.unwrap()).await;
+    assert_eq!(sales(&start(2, 5).await.unwrap()).await, (8, 10));
+}

@@ -304,3 +304,86 @@ async fn c20_field_can_be_added_one_release_after_another_was_removed() {
     let joined = cluster.node(cluster.add_node().await);
     assert_eq!(joined.typed::<WithCount>().unwrap().query(()).await, Ok(10));
 }
+
+#[tokio::test(start_paused = true)]
+async fn c29_recovery_refuses_a_contradicted_replica_before_it_changes_anything() {
+    let store = coracle::open_store(&"memory:".parse().unwrap()).unwrap();
+    let odd_store = store.clone();
+    let release = move |index, it| {
+        if index == 0 { with::<Till<1, 1>>(index, it).store(odd_store.clone()) } else { with::<Till>(index, it) }
+    };
+    let cluster = TestCluster::start_with(3, release).await;
+    cluster.node(1).typed::<Till>().unwrap().propose(Sale { price: 100 }).await.unwrap();
+    cluster.node(0).verify().await.unwrap();
+    cluster.node(0).suspended().await.unwrap();
+    sleep(MINUTE).await;
+    cluster.stop(0).await;
+    let clusters = || store.identity().unwrap().unwrap().clusters;
+    let before = clusters();
+    let recovery = || coracle::Recovery::from_store(store.clone()).unwrap();
+    let error = recovery().recover_with(1, Typed::new(Till::<1, 1>::default())).unwrap_err().to_string();
+    assert!(error.contains("has diverged"), "{error}");
+    assert_eq!(clusters(), before);
+    recovery().accept_data_loss().recover_with(1, Typed::new(Till::<1, 1>::default())).unwrap();
+}
+
+/// Serializes its set as one text, in the set's own order.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+struct Scopes(std::collections::HashSet<char>);
+
+impl From<String> for Scopes {
+    fn from(text: String) -> Scopes {
+        Scopes(text.chars().collect())
+    }
+}
+
+impl From<Scopes> for String {
+    fn from(scopes: Scopes) -> String {
+        scopes.0.into_iter().collect()
+    }
+}
+
+impl TypedMachine for Scopes {
+    type Command = char;
+    type Reply = bool;
+    type Query = ();
+    type Answer = usize;
+
+    fn apply(&mut self, scope: char, _: &mut ApplyContext) -> bool {
+        self.0.insert(scope)
+    }
+
+    fn query(&self, (): ()) -> usize {
+        self.0.len()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c29_set_that_is_serialized_as_text_suspends_no_replica() {
+    // The orders are random, and give a majority against one node in three of four clusters.
+    for _ in 0..6 {
+        let cluster = TestCluster::start_with(3, with::<Scopes>).await;
+        cluster.set_state_checks(false);
+        for scope in ['r', 'w'] {
+            cluster.node(0).typed::<Scopes>().unwrap().propose(scope).await.unwrap();
+        }
+        cluster.node(0).verify().await.unwrap();
+        for node in cluster.nodes() {
+            assert_eq!(node.typed::<Scopes>().unwrap().query(()).await, Ok(2));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_accepted_loss_needs_the_option_only_once() {
+    let first = || Typed::new(WithTips::<1> { total: 0, tips: Some(5) });
+    let cluster = TestCluster::start_with(1, move |_, builder| builder.state_machine(first())).await;
+    cluster.node(0).typed::<WithTips>().unwrap().propose(tip(10, 1)).await.unwrap();
+    let accepting = || Typed::new(WithCount::default()).accept_undecodable_up_to(Index(1000));
+    cluster.reconfigure(move |_, builder| builder.state_machine(accepting()));
+    cluster.restart(0).await;
+    sleep(MINUTE).await;
+    cluster.reconfigure(with::<WithCount>);
+    assert_eq!(cluster.restart(0).await.typed::<WithCount>().unwrap().query(()).await, Ok(10));
+}

@@ -62,6 +62,14 @@ fn c41_keys_count_an_outage_and_leases_do_not() {
 }
 
 #[test]
+fn c41_last_agreed_start_bounds_unix_deadlines_while_the_clocks_disagree() {
+    let mut machine = store(FORMAT_MAX, dated(1000, 0));
+    let (earliest, _) = machine.procedures().unix_start().unwrap();
+    run(&mut machine, vec![Entry::noop(), expiring("short", MINUTE.into())]);
+    assert_eq!(machine.procedures().unix_start(), Some((earliest, i64::MAX)));
+}
+
+#[test]
 fn c41_only_the_certain_part_of_an_outage_counts() {
     for (wall, has_expired) in [(60_024, false), (60_025, true)] {
         let mut machine = store(FORMAT_MAX, dated(1000, 0));
