@@ -305,19 +305,23 @@ async fn c20_field_can_be_added_one_release_after_another_was_removed() {
     assert_eq!(joined.typed::<WithCount>().unwrap().query(()).await, Ok(10));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "multi_thread")]
 async fn c29_recovery_refuses_a_contradicted_replica_before_it_changes_anything() {
-    let store = coracle::open_store(&"memory:".parse().unwrap()).unwrap();
-    let odd_store = store.clone();
-    let release = move |index, it| {
-        if index == 0 { with::<Till<1, 1>>(index, it).store(odd_store.clone()) } else { with::<Till>(index, it) }
-    };
-    let cluster = TestCluster::start_with(3, release).await;
-    cluster.node(1).typed::<Till>().unwrap().propose(Sale { price: 100 }).await.unwrap();
-    cluster.node(0).verify().await.unwrap();
-    cluster.node(0).suspended().await.unwrap();
-    sleep(MINUTE).await;
-    cluster.stop(0).await;
+    let network = coracle::MemoryNetwork::new();
+    let peers = ["/memory/1", "/memory/2", "/memory/3"];
+    let folder = tempfile::tempdir().unwrap();
+    let url = |at: usize| format!("file:{}", folder.path().join(at.to_string()).display());
+    let member = |at: usize| Node::builder().network(&network).address(peers[at]).storage(url(at)).peers(peers);
+    let start = |at| if at == 0 { with::<Till<1, 1>>(at, member(at)) } else { with::<Till>(at, member(at)) }.build();
+    let (odd, good, _third) = tokio::try_join!(start(0), start(1), start(2)).unwrap();
+    good.typed::<Till>().unwrap().with_timeout(MINUTE).propose(Sale { price: 100 }).await.unwrap();
+    while odd.suspension().is_none() {
+        // A slow replica may miss a comparison.
+        let _ = odd.verify().await;
+    }
+    odd.shutdown().await;
+    drop(odd);
+    let store = coracle::open_store(&url(0).parse().unwrap()).unwrap();
     let clusters = || store.identity().unwrap().unwrap().clusters;
     let before = clusters();
     let recovery = || coracle::Recovery::from_store(store.clone()).unwrap();
