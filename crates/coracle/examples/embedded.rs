@@ -4,7 +4,7 @@ use coracle::prelude::*;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // In production, use addresses like "/ip4/10.0.0.1/tcp/9490" and "file:./data".
+    // In production, use addresses like "/ip4/10.0.0.1/tcp/9490/tls" and "file:./data".
     let peers = ["/memory/11", "/memory/12", "/memory/13"];
     let start = |address| Node::builder().address(address).peers(peers).storage("memory:").build();
     let (a, b, c) = tokio::try_join!(start(peers[0]), start(peers[1]), start(peers[2]))?;

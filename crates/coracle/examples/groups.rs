@@ -9,7 +9,7 @@ const ORDERS: u64 = 2;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // Port 0 picks a free port. In production, use an address like "/ip4/10.0.0.1/tcp/9490".
+    // Port 0 picks a free port. In production, use an address like "/ip4/10.0.0.1/tcp/9490/tls".
     let mut processes = Vec::new();
     for _ in 0..3 {
         processes.push(Groups::builder().address("/ip4/127.0.0.1/tcp/0").storage("memory:").open().await?);

@@ -35,7 +35,7 @@ const PAGE: &str = r#"<!doctype html>
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // In production, each machine runs one replica, with an address like "/ip4/10.0.0.1/tcp/9490" and storage like
+    // In production, each machine runs one replica, with an address like "/ip4/10.0.0.1/tcp/9490/tls" and storage like
     // "file:./data".
     let addresses = ["/memory/41", "/memory/42", "/memory/43"];
     let start = |address| Node::builder().address(address).peers(addresses).storage("memory:").build();

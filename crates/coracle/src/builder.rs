@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use coracle_core::GroupId;
 use coracle_node::{BootstrapControl, BootstrapMode, DiscoveredNodes, NodeOptions, identify};
+use coracle_storage::Store;
 use coracle_transport::Address;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -14,6 +16,7 @@ use crate::{
     incomplete_restore::open_for_start,
     machine::Machine,
     open::{check_reach, open_transport_with},
+    plaintext::{check_peer_addresses, listed},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
     space::{Space, Volume},
@@ -76,7 +79,7 @@ impl Builder {
     /// cluster. If there is none yet, exactly `bootstrap_expect` nodes bootstrap one.
     ///
     /// Use the same `bootstrap_expect` on all initial nodes. With 0, the node only joins an existing cluster, which is
-    /// the right value for every later start.
+    /// the right value for every later start. A node without data also requires a [cluster name](Self::cluster).
     pub fn discover(mut self, addresses: watch::Receiver<Vec<Address>>, bootstrap_expect: usize) -> Builder {
         self.group.bootstrap = Ok(BootstrapMode::Discover(DiscoveredNodes { addresses, founders: bootstrap_expect }));
         self
@@ -120,14 +123,14 @@ impl Builder {
     }
 
     async fn open(self) -> Result<PreparedNode, BuildError> {
-        let Builder { process, group: settings, mut options, has_store } = self;
+        let Builder { mut process, group: settings, mut options, has_store } = self;
         settings.apply_lease_reads(&mut options.replica.raft);
         options.replica.format_hold = process.store_options.format_hold.or(options.replica.format_hold);
         let mut problems = Problems::default();
         options.addresses = problems.check(parse(&process.addresses)).unwrap_or_default();
         options.bind = problems.check(parse(&process.bind)).unwrap_or_default();
         options.founding = problems.check(settings.bootstrap).unwrap_or(BootstrapMode::Alone);
-        let url = problems.check(process.storage.transpose()).flatten();
+        let url = problems.check(process.storage.take().transpose()).flatten();
         if process.addresses.is_empty() {
             problems.add(BuildError::NoAddress);
         }
@@ -136,10 +139,7 @@ impl Builder {
         problems
             .check(settings.start.check_replacement(&options.founding, &options.addresses).map_err(BuildError::from));
         let binds = if options.bind.is_empty() { &options.addresses } else { &options.bind };
-        if process.transport.is_none() {
-            problems.check(check_reach(binds, &options.founding, &process.transport_options));
-            problems.check(process.transport_options.check_certificate(&options.addresses));
-        }
+        check_network(&process, &options, binds, &mut problems);
         problems.finish()?;
         crate::ephemeral::check(process.store.as_ref(), url.as_ref(), &options.addresses, &process.store_options)?;
         let runtime = process.runtime.map_or_else(|| runtime::start(1), Ok)?;
@@ -162,10 +162,13 @@ impl Builder {
                 None => {
                     let url = url.map_or_else(StorageUrl::found_or_default, Ok)?;
                     let store = open_for_start(&url, &process.store_options)?;
-                    let is_new = store.identity()?.is_none_or(|identity| !identity.clusters.contains_key(&group));
+                    let is_new = is_empty(&*store, group)?;
                     (store, Some(url).filter(|url| is_new && *url != StorageUrl::Memory))
                 }
             };
+            if matches!(mode, BootstrapMode::Discover(_)) && !process.is_named && is_empty(&*store, group)? {
+                return Err(BuildError::NoClusterName);
+            }
             let limits = kv_options.limits.clone();
             let machine = Machine::open(settings.machine, &*store, group, limits, &mode, &mut start)?;
             let volume = Arc::new(Volume::default());
@@ -194,4 +197,20 @@ impl Builder {
             archiver: settings.archiver,
         })
     }
+}
+
+/// Checks that the node can reach its peers, and does so securely.
+fn check_network(process: &ProcessSettings, options: &NodeOptions, binds: &[Address], problems: &mut Problems) {
+    if process.transport.is_none() {
+        problems.check(check_reach(binds, &options.founding, &process.transport_options));
+        problems.check(process.transport_options.check_certificate(&options.addresses));
+    }
+    if !process.allows_plaintext {
+        problems.check(check_peer_addresses(options.addresses.iter().chain(binds).chain(listed(&options.founding))));
+    }
+}
+
+/// Returns whether the store has no cluster for the group yet.
+fn is_empty(store: &dyn Store, group: GroupId) -> Result<bool, BuildError> {
+    Ok(store.identity()?.is_none_or(|identity| !identity.clusters.contains_key(&group)))
 }

@@ -70,6 +70,19 @@ pub enum BuildError {
         /// `tmpfs`, `ramfs` or `overlayfs`.
         file_system: &'static str,
     },
+    /// A peer address is beyond loopback, and does not use TLS.
+    #[error(
+        "peer address {address} allows plaintext connections with other machines, so anyone on the network could read and modify the data; use a /tls address with Builder::tls, or call insecure_plaintext_peers(true) if you trust the network"
+    )]
+    PlaintextPeers {
+        /// The address.
+        address: String,
+    },
+    /// A node without data uses discovery, but has no cluster name.
+    #[error(
+        "discovery requires a cluster name, or this empty node could join any other cluster on the network; set a unique one with Builder::cluster"
+    )]
+    NoClusterName,
     /// Several options are invalid.
     #[error("{}", join(.0))]
     Several(Vec<BuildError>),

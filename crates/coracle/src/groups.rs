@@ -21,6 +21,7 @@ use crate::{
     machine::Machine,
     node::NodeParts,
     open::{TransportOptions, check_reach, open_transport_with},
+    plaintext::{check_peer_addresses, listed},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
     space::{Space, Volume},
@@ -62,6 +63,7 @@ pub struct Groups {
     leader_waits: Arc<LeaderWaits>,
     volume: Arc<Volume>,
     format_hold: Option<ClusterFormat>,
+    allows_plaintext: bool,
 }
 
 /// A group's most recently started node.
@@ -222,6 +224,9 @@ impl GroupsBuilder {
         if process.transport.is_none() {
             problems.check(process.transport_options.check_certificate(&options.addresses));
         }
+        if !process.allows_plaintext {
+            problems.check(check_peer_addresses(options.addresses.iter().chain(&options.bind)));
+        }
         problems.finish()?;
         crate::ephemeral::check(process.store.as_ref(), url.as_ref(), &options.addresses, &process.store_options)?;
         // Leave half the cores to storage and to the application.
@@ -253,6 +258,7 @@ impl GroupsBuilder {
             leader_waits: Arc::default(),
             volume: Arc::default(),
             format_hold: process.store_options.format_hold,
+            allows_plaintext: process.allows_plaintext,
         })
     }
 }
@@ -309,6 +315,9 @@ impl GroupBuilder {
         others.for_each(|problem| problems.add(problem));
         if let Some((binds, transport)) = process.binds.as_deref() {
             problems.check(check_reach(binds, &options.founding, transport));
+        }
+        if !process.allows_plaintext {
+            problems.check(check_peer_addresses(listed(&options.founding)));
         }
         problems.finish()?;
         let kv = settings.kv.resolve(settings.start.command_timeout);

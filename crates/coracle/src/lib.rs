@@ -23,11 +23,13 @@
 //! ```
 //!
 //! For a durable three-node cluster, run this on each machine with its own address. Any node accepts reads and writes.
+//! Unless you trust the network, use `/tls` addresses and `Builder::tls` instead of plaintext.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let peers = ["/ip4/10.0.0.1/tcp/9490", "/ip4/10.0.0.2/tcp/9490", "/ip4/10.0.0.3/tcp/9490"];
-//! let node = coracle::Node::builder().address(peers[0]).peers(peers).storage("file:./data").build().await?;
+//! let builder = coracle::Node::builder().address(peers[0]).peers(peers).insecure_plaintext_peers(true);
+//! let node = builder.storage("file:./data").build().await?;
 //! let visits = node.db().increment("visits", 1).await?;
 //! # Ok(())
 //! # }
@@ -99,6 +101,7 @@ mod node;
 mod open;
 mod overlay;
 mod pinned_revisions;
+mod plaintext;
 mod prepared;
 #[cfg(feature = "metrics")]
 mod recorder;
@@ -184,6 +187,7 @@ pub mod internal {
         compare::{is_store_comparing, name_reordered_fields},
         diagnosis::certificate_problem,
         ephemeral::check_lasting,
+        plaintext::check_peer_addresses,
         recovery::internal::*,
         typed::gateway::{Author, CheckedCommand, CheckedQuery, Gateway, ResponseMemory},
     };

@@ -11,9 +11,12 @@ use coracle_level::{
     machine::{Feeds, LevelMachine, LevelOptions},
     store::Limits,
 };
-use coracle_node::{BootstrapMode, Configuration, StartOptions};
+use coracle_node::{
+    BootstrapMode, Configuration, StartOptions,
+    internal::{UserSource, Users},
+};
 use coracle_storage::{KvStore, MachineId, MachineKind, StateMachine, StorageError, Store};
-use coracle_typed::internal::Link;
+use coracle_typed::internal::{Link, StoreRecord};
 
 use crate::{BuildError, stored_machine};
 
@@ -31,6 +34,24 @@ impl MachineChanges {
             MachineChanges::Typed(link) => Some(link.comparisons()),
             MachineChanges::Custom => None,
         }
+    }
+
+    /// Returns where the node reads whether its cluster has users.
+    fn users(&self) -> Option<UserSource> {
+        Some(UserSource(match self {
+            MachineChanges::KeyValue(feeds) => {
+                let users = feeds.users.clone();
+                Arc::new(move || if users.table().is_empty() { Users::Absent } else { Users::Present })
+            }
+            MachineChanges::Typed(link) => {
+                let status = link.status();
+                Arc::new(move || match status.borrow().store {
+                    StoreRecord::Created(_) => Users::InCompanion,
+                    StoreRecord::Offered(_) => Users::Absent,
+                })
+            }
+            MachineChanges::Custom => return None,
+        }))
     }
 }
 
@@ -82,10 +103,12 @@ impl Machine {
             check_skips(link, store, group, mode)?;
         }
         let options = LevelOptions { limits, ..LevelOptions::default() };
-        match custom {
-            Some(custom) => Ok(custom),
-            None => open_key_value_store(&store.kv(group)?, options).map(Machine::new).map_err(|it| explain(it, store)),
-        }
+        let machine = match custom {
+            Some(custom) => custom,
+            None => Machine::new(open_key_value_store(&store.kv(group)?, options).map_err(|it| explain(it, store))?),
+        };
+        start.users = machine.changes.users();
+        Ok(machine)
     }
 }
 

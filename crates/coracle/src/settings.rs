@@ -28,6 +28,9 @@ pub(crate) struct ProcessSettings {
     pub(crate) transport: Option<Arc<dyn Transport>>,
     pub(crate) custom_transport: CustomTransport,
     pub(crate) transport_options: TransportOptions,
+    pub(crate) allows_plaintext: bool,
+    /// Whether the application has chosen the cluster name.
+    pub(crate) is_named: bool,
     pub(crate) new_id: Option<IdGenerator>,
     pub(crate) runtime: Option<NodeRuntime>,
 }
@@ -85,6 +88,7 @@ macro_rules! process_setters {
         /// Sets the cluster name. Default: `coracle`.
         pub fn cluster(mut self, name: impl Into<String>) -> Self {
             self.options.cluster_name = name.into();
+            self.process.is_named = true;
             self
         }
 
@@ -168,6 +172,15 @@ macro_rules! process_setters {
             self
         }
 
+        /// Allows peer addresses beyond loopback without TLS, like `coracle serve --insecure`. Default: off.
+        ///
+        /// **Anyone who can reach such an address can read and modify all data**, even if the cluster has users.
+        /// A `custom:` address does not need this call, because securing its transport is up to you.
+        pub fn insecure_plaintext_peers(mut self, is_allowed: bool) -> Self {
+            self.process.allows_plaintext = is_allowed;
+            self
+        }
+
         /// Attaches the node to its own in-memory network instead of the process-wide one.
         #[cfg(feature = "memory")]
         pub fn network(mut self, network: &$crate::MemoryNetwork) -> Self {
@@ -212,6 +225,8 @@ macro_rules! group_setters {
 
         /// Joins an existing cluster through these members, trying each in turn until one accepts the node. A node that
         /// already belongs to a cluster ignores this.
+        ///
+        /// A cluster with users accepts the node only over TLS or in memory. Otherwise, use [`standby`](Self::standby).
         pub fn join<A: ToString>(mut self, members: impl IntoIterator<Item = A>) -> Self {
             self.group.bootstrap = $crate::settings::parse(members).map($crate::BootstrapMode::Join);
             self
@@ -219,7 +234,8 @@ macro_rules! group_setters {
 
         /// Lets a node that has lost its data take the place of the member at its address, so that one configuration
         /// serves for the first start, a restart, a lost disk and a change of storage. Enable it on all nodes, with
-        /// [`peers`](Self::peers) or [`join`](Self::join) listing at least one other node. Default: off.
+        /// [`peers`](Self::peers) or [`join`](Self::join) listing at least one other node. A cluster with users also
+        /// requires TLS between peers. Default: off.
         ///
         /// The successor has a new ID. It starts only once it has caught up and the swap has committed, which takes at
         /// least 30 maximum election timeouts since the member went silent, and a quorum of the other members.
@@ -227,9 +243,9 @@ macro_rules! group_setters {
         /// [`NodeEvent::ReplacingMember`](crate::NodeEvent::ReplacingMember).
         ///
         /// ```no_run
-        /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-        /// let peers = ["/dns/node-1/tcp/9490", "/dns/node-2/tcp/9490", "/dns/node-3/tcp/9490"];
-        /// let builder = coracle::Node::builder().address(peers[0]).peers(peers).storage("file:./data");
+        /// # async fn example(builder: coracle::Builder) -> Result<(), Box<dyn std::error::Error>> {
+        /// let peers = ["/dns/node-1/tcp/9490/tls", "/dns/node-2/tcp/9490/tls", "/dns/node-3/tcp/9490/tls"];
+        /// let builder = builder.address(peers[0]).peers(peers).storage("file:./data");
         /// let node = builder.replace_wiped(true).build().await?;
         /// # Ok(())
         /// # }

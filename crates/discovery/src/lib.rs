@@ -14,6 +14,7 @@
 //! // The first three nodes bootstrap the cluster, and later ones join it.
 //! let node = Node::builder()
 //!     .address("/ip4/10.0.0.1/tcp/9490")
+//!     .insecure_plaintext_peers(true) // or a /tls address with certificates
 //!     .cluster("chat")
 //!     .discover(discovery.addresses(), 3)
 //!     .build()

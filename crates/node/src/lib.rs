@@ -123,6 +123,7 @@ pub mod internal {
             FirstEntry, lost_writes,
             side_log::{contradicted_by, is_restoring, set_restoring},
         },
+        cluster::users::{UserSource, Users},
         companion::start_companion,
         handle::{
             hash_details::{hash_details, set_hash_details},

@@ -10,7 +10,7 @@ use coracle_transport::Address;
 use tokio::sync::watch;
 
 use crate::{
-    cluster::{bootstrap_control::BootstrapControl, metadata},
+    cluster::{bootstrap_control::BootstrapControl, metadata, users::UserSource},
     error::Configuration,
     io::disk_reserve::DiskReserve,
     observe::observers::Observers,
@@ -258,6 +258,9 @@ pub struct StartOptions {
     pub replace_wiped: bool,
     /// Keeps log entries for an archive. The `coracle` crate sets it. Default: none.
     pub log_hold: Option<coracle_replica::internal::LogHold>,
+    /// Tells whether the cluster has users. While it does, a node needs a peer certificate to add itself. The `coracle`
+    /// crate sets it. Default: none.
+    pub users: Option<UserSource>,
     /// Rejects the bytes that the state machine would not accept as a command.
     #[doc(hidden)]
     pub command_check: Option<CommandCheck>,

@@ -21,7 +21,7 @@ use crate::{
     cluster::{disk_watch::DiskWatch, file_watch, neighbors::Neighbors, store_watch},
     companion,
     error::{Configuration, StartError, StopReason},
-    host::GroupHost,
+    host::{GroupHost, Listener},
     io::{
         identity::{self, IdGenerator, SharedIdentity},
         resources::{Resources, StoreInfo, blocking},
@@ -331,7 +331,7 @@ async fn listen(
     let binds = if options.bind.is_empty() { &options.addresses } else { &options.bind };
     let mut bound = Vec::new();
     for bind in binds {
-        bound.push(transport.listen(bind, host.clone()).await?);
+        bound.push(transport.listen(bind, Arc::new(Listener::new(host.clone(), bind))).await?);
     }
     if options.bind.is_empty() {
         return Ok(bound);

@@ -161,6 +161,9 @@ pub(crate) async fn start_group(
     if start.replace_wiped {
         state.replacements.enable(options.replica.raft.election_timeout_max);
     }
+    if let Some(users) = &start.users {
+        state.users.source.get_or_init(|| users.clone());
+    }
     start.control.attach(&state);
     let inbox = Arc::new(Inbox::new(limits(&options)));
     // Dropped on failure, which unregisters the group.

@@ -194,6 +194,12 @@ pub enum JoinRefusal {
         /// The cluster's state machine.
         cluster: MachineId,
     },
+    /// The cluster has users, and the node has asked to join, or to replace a member, without a peer certificate. Older
+    /// versions cannot decode this variant, so it is sent as [`Membership`](JoinRefusal::Membership).
+    #[error(
+        "the cluster has users, so a node without a peer certificate cannot join by itself; use TLS between peers, or start the node as a standby and add it with `coracle join` or Node::join"
+    )]
+    NoCertificate,
 }
 
 impl Founder {

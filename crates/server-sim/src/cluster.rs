@@ -180,7 +180,8 @@ impl Cluster {
         if self.shape.replaces_wiped() {
             return pick(&mut self.rng, &[StartMode::Successor, StartMode::Successor, StartMode::Join]);
         }
-        if self.rng.u8(..3) == 0 { StartMode::Standby } else { StartMode::Join }
+        // With users and without TLS, only an admin can add a node.
+        if self.rng.u8(..3) == 0 || self.shape.has_users { StartMode::Standby } else { StartMode::Join }
     }
 
     /// Destroys all disks, restores a backup on one machine, and lets the others join. No application runs afterwards.

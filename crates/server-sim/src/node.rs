@@ -138,6 +138,7 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded, .. }: &A
     let builder = own
         .iter()
         .fold(Node::builder(), coracle::Builder::address)
+        .insecure_plaintext_peers(true)
         .replace_wiped(shape.replaces_wiped())
         // Procedures take a longer way if the leader has no Redis port.
         .leader_priority((shape.prefers_leader_without_redis && shape.without_redis == Some(*host)).into())
@@ -159,7 +160,7 @@ fn builder(Arguments { host, shape, disk, mode, addresses, is_embedded, .. }: &A
         _ if shape.has_discovery => {
             let all: BTreeSet<&String> = own.iter().chain(others).collect();
             let found = all.into_iter().map(|address| address.parse().expect("a valid address")).collect();
-            builder.discover(watch::channel(found).1, shape.nodes.into())
+            builder.cluster("coracle").discover(watch::channel(found).1, shape.nodes.into())
         }
         StartMode::Join => builder.join(others),
         StartMode::Bootstrap | StartMode::Successor => builder.peers(others),

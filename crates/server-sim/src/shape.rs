@@ -241,7 +241,8 @@ impl Shape {
     /// Removes what a node that replaces wiped members cannot use, and clocks that would double its wait.
     fn for_swaps(self) -> Shape {
         let clock_percents = if self.has_mostly_right_clocks() { self.clock_percents } else { (95, 105) };
-        Shape { has_discovery: false, clock_percents, ..self }
+        // With users, a replacement needs TLS.
+        Shape { has_discovery: false, has_users: false, clock_percents, ..self }
     }
 
     /// Adds short delays to threads and packets.

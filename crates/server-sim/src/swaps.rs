@@ -174,7 +174,8 @@ fn claim_address(cluster: &mut Cluster, network: &Network, clients: &Clients, vi
     let Addresses { own, others } = Addresses::of(victim, &listeners);
     let bind = Listener { port: 9000, ..listeners[&host] }.address(true);
     let impostor = os::spawn(host, 100, move || {
-        let builder = Node::builder().address(&own[0]).bind(bind).peers(others).storage("memory:").replace_wiped(true);
+        let builder = Node::builder().address(&own[0]).bind(bind).insecure_plaintext_peers(true);
+        let builder = builder.peers(others).storage("memory:").replace_wiped(true);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let built = runtime.map(|runtime| runtime.block_on(builder.build()).map(drop));
         violation(format_args!("the node with a false address has stopped waiting: {built:?}"));

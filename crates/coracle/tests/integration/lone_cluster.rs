@@ -281,7 +281,7 @@ async fn c02_node_that_an_operator_has_bootstrapped_keeps_serving() {
 #[tokio::test(flavor = "multi_thread")]
 async fn c02_node_without_consent_bootstraps_nothing_however_it_is_alone() {
     let site = Site::new();
-    let discovered = site.node(1).discover(watch::channel(Vec::new()).1, 1);
+    let discovered = site.node(1).cluster("coracle").discover(watch::channel(Vec::new()).1, 1);
     for builder in [site.node(1), site.node(1).peers(list(1)), discovered] {
         let control = BootstrapControl::default();
         control.require_consent();

@@ -329,7 +329,7 @@ async fn c28_node_with_a_different_state_machine_neither_joins_nor_is_invited() 
         assert!(matches!(error, StartError::NotTakenIn(JoinRefusal::StateMachine { .. })), "{error}");
     }
     let (_sender, found) = watch::channel(vec![Address::memory(1)]);
-    let error = refusal(member(&network, 4).discover(found, 0)).await;
+    let error = refusal(member(&network, 4).cluster("coracle").discover(found, 0)).await;
     assert!(matches!(error, StartError::Refused(FoundingRefusal::StateMachine { .. })), "{error}");
 
     let standby = tokio::spawn(member(&network, 5).standby().build());

@@ -16,7 +16,7 @@ use crate::{
     },
     cluster::{
         addresses::dial_order, background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
-        shared_state::MembershipState,
+        shared_state::MembershipState, users,
     },
     inbox::Control,
     options::{BootstrapMode, GroupOptions},
@@ -224,7 +224,7 @@ pub(super) async fn request_round(
                     refused = Some(refusal);
                     continue;
                 }
-                Ok(JoinAnswer::Refused(refusal)) => return Round::Refused(refusal),
+                Ok(JoinAnswer::Refused(refusal)) => return Round::Refused(users::received(refusal)),
                 Ok(JoinAnswer::AskLeader { addresses }) => {
                     if !is_redirected {
                         targets.extend(dial_order(

@@ -106,13 +106,15 @@ impl JoinRequests {
         JoinRequests { state: Mutex::new(State { pending: BTreeMap::new(), next_request: FIRST_REQUEST, limiter }) }
     }
 
-    /// Answers a request. The leader proposes the membership change if one is necessary.
+    /// Answers a request. The leader proposes the membership change if one is necessary, unless `turn_away` has an answer
+    /// for the node.
     pub(crate) fn answer(
         &self,
         node: &SharedNodeState,
         inbox: &Inbox,
         status: &Status,
         request: JoinRequest,
+        turn_away: impl FnOnce(&NodeRecord) -> Option<JoinAnswer>,
     ) -> JoinAnswer {
         let cluster_name = &node.own().cluster_name;
         let Status { id, membership, membership_index: index, leader, .. } = status;
@@ -128,6 +130,9 @@ impl JoinRequests {
                 not_yet("too many nodes have joined that never answered")
             }
             Verdict::Propose(record) => {
+                if let Some(answer) = turn_away(&record) {
+                    return answer;
+                }
                 let is_recorded = is_recorded(status, record.id);
                 let rejected = self.propose(inbox, record, Instant::now());
                 let accepted = || is_recorded.then(|| JoinAnswer::accepted(membership, *index));
@@ -318,7 +323,7 @@ mod tests {
             let group = node.group();
             let cluster_name = node.own().cluster_name.clone();
             let request = JoinRequest { group, record: record(2), role: JoinRole::Voter, cluster_name };
-            matches!(requests.answer(&node, &inbox, status, request), JoinAnswer::Accepted { .. })
+            matches!(requests.answer(&node, &inbox, status, request, |_| None), JoinAnswer::Accepted { .. })
         };
         assert!(!is_accepted(&status), "the change may still be rejected");
         assert_eq!(take_waiters(&inbox).len(), 1);

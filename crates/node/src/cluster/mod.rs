@@ -22,3 +22,4 @@ pub(crate) mod request_header;
 pub(crate) mod shared_state;
 pub(crate) mod state_questions;
 pub(crate) mod store_watch;
+pub(crate) mod users;

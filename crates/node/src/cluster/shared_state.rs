@@ -25,6 +25,7 @@ use crate::{
         moves::{Announced, Moves, texts},
         replacements::Replacements,
         state_questions::StateQuestions,
+        users::KnownUsers,
     },
     error::StopReason,
     io::external::ExternalLink,
@@ -58,6 +59,7 @@ pub(crate) struct SharedNodeState {
     pub(crate) replacements: Replacements,
     pub(crate) state_questions: StateQuestions,
     pub(crate) symptoms: Mutex<Symptoms>,
+    pub(crate) users: KnownUsers,
     pub(crate) activity: watch::Sender<Activity>,
     pub(crate) events: EventChannel,
     /// Voters that this node may transfer leadership to. Empty unless it leads a group that can be balanced.
@@ -162,6 +164,7 @@ impl SharedNodeState {
             replacements: Replacements::default(),
             state_questions: StateQuestions::default(),
             symptoms: Mutex::default(),
+            users: KnownUsers::default(),
             activity: watch::Sender::new(Activity::Awake),
             events: EventChannel::default(),
             successors: Mutex::default(),

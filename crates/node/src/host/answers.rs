@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use coracle_core::{ClusterId, GroupId, Membership, NodeId};
+use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord};
 use coracle_replica::{AnswerState, Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Question, Wire};
 use coracle_storage::MachineId;
 
@@ -17,11 +17,11 @@ use crate::{
         request_header::Tag,
         state_questions::StateQuestion,
     },
-    host::{GroupHost, HostedGroup},
+    host::{HostedGroup, Listener},
     inbox::Control,
 };
 
-impl GroupHost {
+impl Listener {
     /// Returns an empty answer if the question is unknown, or its group is not ready.
     pub(super) fn answer_question(&self, question: Bytes) -> Bytes {
         if question == CLOCK_QUESTION {
@@ -82,7 +82,9 @@ impl GroupHost {
     /// Always answers, because an empty answer means that this process runs an older version.
     fn answer_successor(&self, request: ReplaceRequest) -> JoinAnswer {
         let answer = |hosted: HostedGroup| {
-            Some(hosted.state.answer_successor(&*hosted.state.status()?, request.clone(), &hosted.inbox))
+            let status = hosted.state.status()?;
+            let turn_away = |node: &NodeRecord| self.turn_away(&hosted, &status, node);
+            Some(hosted.state.answer_successor(&status, request.clone(), &hosted.inbox, turn_away))
         };
         self.hosted(request.group).and_then(answer).unwrap_or_else(|| not_yet("the node is starting, or has no data"))
     }
@@ -105,7 +107,7 @@ impl GroupHost {
             return Envelope { machine: None, message: Bytes::new() };
         };
         let refusal = question.machine.and_then(|theirs| hosted.refuse_machine(&inquiry, theirs));
-        let message = refusal.or_else(|| hosted.answer(inquiry)).unwrap_or_default();
+        let message = refusal.or_else(|| hosted.answer(inquiry, self)).unwrap_or_default();
         Envelope { machine: Some(hosted.state.bootstrap.machine.clone()), message }
     }
 }
@@ -140,7 +142,7 @@ impl HostedGroup {
     }
 
     /// Answers another node's bootstrap question. Returns `None` while the group is not ready to answer.
-    fn answer(&self, inquiry: Inquiry) -> Option<Bytes> {
+    fn answer(&self, inquiry: Inquiry, listener: &Listener) -> Option<Bytes> {
         match inquiry {
             Inquiry::Founding(question) => {
                 let mut answer = self.state.bootstrap.answer(&question)?;
@@ -164,7 +166,8 @@ impl HostedGroup {
             }
             Inquiry::Join(request) => {
                 let status = self.state.status()?;
-                Some(self.join_requests.answer(&self.state, &self.inbox, &status, request).encode())
+                let turn_away = |node: &NodeRecord| listener.turn_away(self, &status, node);
+                Some(self.join_requests.answer(&self.state, &self.inbox, &status, request, turn_away).encode())
             }
         }
     }

@@ -1,10 +1,13 @@
 //! Routes the transport's frames and questions to the groups in this process.
 
 mod answers;
+mod newcomers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, iter, mem, slice,
+    fmt, iter, mem,
+    ops::Deref,
+    slice,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -15,7 +18,9 @@ use bytes::Bytes;
 use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId, Withdrawal};
 use coracle_replica::{Completion, Input};
 use coracle_storage::StorageError;
-use coracle_transport::{Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
+use coracle_transport::{
+    Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal, Route,
+};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
@@ -301,7 +306,28 @@ impl Drop for Registration {
     }
 }
 
-impl Host for GroupHost {
+/// The groups, as they are reached through one listen address.
+pub(crate) struct Listener {
+    host: Arc<GroupHost>,
+    /// Whether every caller has a peer certificate, or runs in this process.
+    is_trusted: bool,
+}
+
+impl Listener {
+    pub(crate) fn new(host: Arc<GroupHost>, bind: &Address) -> Listener {
+        Listener { host, is_trusted: bind.is_tls() || matches!(bind.route(), Route::Memory { .. }) }
+    }
+}
+
+impl Deref for Listener {
+    type Target = GroupHost;
+
+    fn deref(&self) -> &GroupHost {
+        &self.host
+    }
+}
+
+impl Host for Listener {
     fn hello(&self) -> Hello {
         let mut groups = self.groups();
         groups.push(PROCESS_GROUP);
@@ -459,12 +485,12 @@ mod tests {
 
     #[test]
     fn frames_reach_their_groups_in_order() {
-        let host = Arc::new(GroupHost::new(1, None));
+        let host = Listener::new(Arc::new(GroupHost::new(1, None)), &Address::memory(1));
         let inboxes = [Arc::new(open_inbox()), Arc::new(open_inbox())];
         let limits = InboxLimits { messages_max: 1, message_bytes_max: 1, requests_max: 1, request_bytes_max: 1 };
         let starting = Arc::new(Inbox::new(limits));
         let register = |group, inbox: &Arc<Inbox>| {
-            host.clone().register(Arc::new(node_state(group, 1, None)), inbox.clone()).unwrap()
+            host.host.clone().register(Arc::new(node_state(group, 1, None)), inbox.clone()).unwrap()
         };
         let registrations = [register(1, &inboxes[0]), register(2, &inboxes[1]), register(3, &starting)];
         host.receive(vec![frame(2, 1), frame(1, 2), frame(3, 3), frame(9, 4), frame(2, 5), frame(1, 6)]);
@@ -477,11 +503,11 @@ mod tests {
 
     #[test]
     fn c01_each_group_admits_only_its_own_members() {
-        let host = Arc::new(GroupHost::new(1, None));
+        let host = Listener::new(Arc::new(GroupHost::new(1, None)), &Address::memory(1));
         let register = |group, members: [u64; 2]| {
             let state = Arc::new(node_state(group, 1, None));
             state.set_peers(members.map(|id| (NodeId(id), record(id))).into());
-            host.clone().register(state, Arc::new(open_inbox())).unwrap()
+            host.host.clone().register(state, Arc::new(open_inbox())).unwrap()
         };
         let _registrations = [register(1, [1, 2]), register(2, [1, 3])];
         let theirs = |group| node_state(group, 2, None).hello();

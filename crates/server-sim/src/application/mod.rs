@@ -104,8 +104,8 @@ struct Application {
 pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output = Result<()>>) -> Result<()> {
     let Arguments { host, shape, disk, mode, application_addresses: addresses, is_embedded, .. } = arguments;
     let storage = shape.store(*host).url(&disk.join("groups"));
-    let builder =
-        addresses.own.iter().fold(Groups::builder(), GroupsBuilder::address).storage(storage).balance_leaders(true);
+    let builder = addresses.own.iter().fold(Groups::builder(), GroupsBuilder::address).insecure_plaintext_peers(true);
+    let builder = builder.storage(storage).balance_leaders(true);
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
     let (failures, mut failed) = mpsc::unbounded_channel();
     let ledgers = GROUPS.into_iter().filter(|_| shape.has_ledgers());

@@ -7,6 +7,7 @@ mod leading;
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     future::pending,
     net::{Ipv4Addr, SocketAddrV4},
     path::Path,
@@ -15,7 +16,7 @@ use std::{
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use coracle::{
-    BuildError, Builder, JoinRefusal, Node, Recovery, StartError, StopReason, StoreOptions,
+    BuildError, Builder, JoinRefusal, Node, NodeRole, Recovery, StartError, StopReason, StoreOptions,
     client::{Client, ClientOptions, Credentials},
     level::store::{Limits, SessionLimits},
     typed::{Protocol, Typed, TypedExternal},
@@ -135,6 +136,13 @@ impl Service<'_> {
                 Err(BuildError::Start(StartError::NotTakenIn(JoinRefusal::Wiped { member }))) => {
                     self.remove(member.0).await;
                 }
+                Err(BuildError::Start(StartError::NotTakenIn(JoinRefusal::NoCertificate))) => {
+                    let standby = listeners.configure(builder().await?.standby());
+                    tokio::select! {
+                        built = standby.build() => break built?,
+                        never = self.add_while(|| true) => match never {},
+                    }
+                }
                 built => break built?,
             }
         };
@@ -146,6 +154,8 @@ impl Service<'_> {
         };
         tokio::select! {
             () = replaced => {}
+            // The invitation may have arrived, but not the membership change.
+            never = self.add_while(|| node.status().role() == Some(NodeRole::Joining)) => match never {},
             reason = leading::check_tasks::<M>(&node) => bail!("the service has stopped: {reason}"),
         }
         let reason = node.shutdown().await;
@@ -158,6 +168,7 @@ impl Service<'_> {
         let Arguments { shape, mode, service_addresses: addresses, is_embedded, .. } = self.arguments;
         let builder = (addresses.own.iter())
             .fold(Node::builder(), Builder::address)
+            .insecure_plaintext_peers(true)
             .storage(storage)
             .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
             .heartbeat_interval(shape.heartbeat_interval)
@@ -172,6 +183,18 @@ impl Service<'_> {
             _ => builder.join(&addresses.others),
         };
         if *is_embedded { builder } else { builder.runtime(Handle::current()) }
+    }
+
+    /// Adds this host as an admin does, for as long as it `is_waiting`. Never returns.
+    async fn add_while(&self, is_waiting: impl Fn() -> bool) -> Infallible {
+        let Arguments { shape, host, service_addresses: addresses, .. } = self.arguments;
+        while !shape.replaces_wiped() && is_waiting() {
+            let others = (1..=shape.nodes).filter(|other| other != host);
+            let added = client(Some(ADMIN), others, ClientOptions::default()).join(&addresses.own[0], false).await;
+            note(format_args!("the service at n{host} is added: {added:?}"));
+            sleep(millis(200)).await;
+        }
+        pending().await
     }
 
     /// Asks the other hosts to remove this host's previous member. The next start shows whether they have.

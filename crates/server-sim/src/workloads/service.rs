@@ -52,8 +52,8 @@ const COMMANDS_PER_CHECK: usize = 10;
 #[derive(Default)]
 pub(super) struct Service {
     seen: Mutex<Seen>,
-    /// Whether every replica has applied the users.
-    has_users: AtomicBool,
+    /// Whether every replica has applied the store's creation, and any users.
+    is_deployed: AtomicBool,
     /// The greatest value of the counter that a worker has seen.
     counter: AtomicI64,
 }
@@ -101,6 +101,11 @@ impl Workload for Service {
     }
 }
 
+/// Returns whether the deploy adds users. With them, replacing a wiped member would need TLS.
+fn gets_users(clients: &Clients) -> bool {
+    !clients.shape.replaces_wiped()
+}
+
 impl Service {
     /// Waits until every replica has started, because a new group does not survive the loss of a member.
     pub(super) fn open(clients: &Clients, rng: &mut Rng) -> Service {
@@ -117,7 +122,7 @@ impl Service {
 
     /// Installs the second release on one host after the other, and then adds the users.
     fn deploy(&self, clients: &Clients, rng: &mut Rng) {
-        if self.has_users.load(Relaxed) {
+        if self.is_deployed.load(Relaxed) {
             return;
         }
         let mut hosts: Vec<Host> = (1..=clients.shape.nodes).collect();
@@ -126,7 +131,9 @@ impl Service {
             sleep(up_to(rng, clients.shape.duration / u32::from(clients.shape.nodes)));
             service::install(host, Release::Second);
         }
-        for (user, right) in [(ADMIN, "admin"), (APPLICATION, "write"), (STRANGER, "write")] {
+        eventually("the service has its store", || self.increment(clients, 1));
+        let users = [(ADMIN, "admin"), (APPLICATION, "write"), (STRANGER, "write")];
+        for (user, right) in users.into_iter().filter(|_| gets_users(clients)) {
             let roles = Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.into(), ..Default::default() }] });
             let request =
                 pb::SetUserRequest { name: user.0.into(), roles, token: Some(user.secret()), ..Default::default() };
@@ -134,7 +141,7 @@ impl Service {
             eventually("a user is added to the service", add);
         }
         compare_replicas(clients);
-        self.has_users.store(true, Relaxed);
+        self.is_deployed.store(true, Relaxed);
         count("stores added to a service");
     }
 
@@ -171,7 +178,8 @@ impl Service {
         let clients = client.clients.clone();
         while client.think(3) {
             let text = format!("faulty/{:?}", os::now());
-            let (user, command) = match client.rng.u8(..if self.has_users.load(Relaxed) { 6 } else { 4 }) {
+            let has_users = self.is_deployed.load(Relaxed) && gets_users(&clients);
+            let (user, command) = match client.rng.u8(..if has_users { 6 } else { 4 }) {
                 0 => (Some(APPLICATION), json!({ "Append": [text] })),
                 1 => (Some(APPLICATION), json!({ "Renamed": text })),
                 2 | 3 => {

@@ -33,7 +33,7 @@ Examples:
   Wait to be added with `coracle join D`:
     coracle serve D --standby
   Bootstrap from three nodes that discover each other on the local network:
-    coracle serve A --discover --bootstrap-expect 3
+    coracle serve A --cluster chat --discover --bootstrap-expect 3
   Use TLS between nodes (see `coracle certs --help`):
     coracle serve /ip4/10.0.0.1/tcp/9490/tls --tls-ca ca.pem --tls-cert 10.0.0.1.pem --tls-key 10.0.0.1.key";
 
@@ -49,7 +49,8 @@ pub(crate) struct ServeArgs {
     /// A single-node cluster accepts no writes until a majority of the listed nodes are members
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address, conflicts_with_all = ["join", "standby"])]
     pub(crate) peers: Vec<Address>,
-    /// Join an existing cluster through these members, trying each in turn. Ignored once the node is a member
+    /// Join an existing cluster through these members, trying each in turn. Ignored once the node is a member.
+    /// A cluster with users requires /tls addresses; without them, use --standby
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address, conflicts_with = "standby")]
     pub(crate) join: Vec<Address>,
     /// With --join: join as a learner, which replicates the log but does not vote
@@ -73,9 +74,10 @@ pub(crate) struct ServeArgs {
     /// name
     #[arg(long, value_name = "NAME", value_parser = parse::node_name)]
     pub(crate) name: Option<String>,
-    /// Cluster name. Nodes only discover and accept peers with the same name
-    #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
-    pub(crate) cluster: String,
+    /// Cluster name. Nodes only discover and accept peers with the same name. Default: coracle, but an empty node with
+    /// --discover requires this option
+    #[arg(long, value_name = "NAME", value_parser = parse::cluster_name)]
+    pub(crate) cluster: Option<String>,
     /// Storage backend: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME (add
     /// &password-file=FILE if needed). Default: ./coracle-data, opened with the engine that created it, or file: if it
     /// is new

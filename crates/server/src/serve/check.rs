@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 
 use coracle::{
-    StorageUrl,
+    BuildError, StorageUrl,
+    internal::check_peer_addresses,
     transport::{Address, Route},
 };
 
@@ -29,10 +30,9 @@ pub(super) fn redis_mode(args: &ServeArgs) -> Outcome {
 }
 
 fn listeners(args: &ServeArgs) -> Outcome {
-    let is_open = |address: &&Address| !address.is_loopback() && !address.is_tls();
-    let peers = args.addresses.iter().chain(&args.peers).chain(&args.join).find(is_open);
-    let is_secure = args.addresses.iter().all(Address::is_tls);
-    let bind = args.bind.iter().find(|bind| !bind.ip().is_loopback() && !is_secure);
+    // The node's builder makes the same check, but only after the client ports are open.
+    let peers = check_peer_addresses(args.addresses.iter().chain(&args.peers).chain(&args.join));
+    let bind = check_peer_addresses(&binds(args)?);
     #[cfg(feature = "tls")]
     let is_secure = args.tls.api_tls;
     #[cfg(not(feature = "tls"))]
@@ -46,10 +46,10 @@ fn listeners(args: &ServeArgs) -> Outcome {
     ];
     let clients = clients.into_iter().find_map(|(option, address)| Some((option, address.filter(is_open)?)));
     let (option, address) = match (peers, bind, clients) {
-        (Some(address), ..) => ("peer address", address.to_string()),
-        (None, Some(bind), _) => ("--bind", bind.to_string()),
-        (None, None, Some((option, address))) => (option, address.to_string()),
-        (None, None, None) => return Ok(()),
+        (Err(BuildError::PlaintextPeers { address }), ..) => ("peer address", address),
+        (_, Err(BuildError::PlaintextPeers { address }), _) => ("--bind", address),
+        (.., Some((option, address))) => (option, address.to_string()),
+        (.., None) => return Ok(()),
     };
     let text = format!(
         "{option} {address} allows plaintext connections from other machines: anyone on the network could read and modify the data"

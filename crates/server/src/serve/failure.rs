@@ -62,6 +62,12 @@ fn message(error: &BuildError) -> String {
         BuildError::Start(StartError::Refused(FoundingRefusal::NotMember { address, cluster })) => format!(
             "cluster {cluster} at {address} was bootstrapped without this node, which needs --join instead of --peers"
         ),
+        BuildError::Start(StartError::NotTakenIn(JoinRefusal::NoCertificate)) => {
+            "the cluster has users, so a node without a peer certificate cannot join by itself".to_owned()
+        }
+        BuildError::NoClusterName => {
+            "--discover requires --cluster, or this empty node could join any other cluster on the network".to_owned()
+        }
         BuildError::Several(errors) => errors.iter().map(message).collect::<Vec<_>>().join("; "),
         error => error.to_string(),
     }

@@ -44,6 +44,9 @@ use crate::common::{
     stderr,
 };
 
+/// The library's default cluster name.
+const DEFAULT_CLUSTER: &str = "coracle";
+
 /// Reads the options again and applies the log level, or returns why that failed.
 type Reload = fn() -> Result<(), String>;
 
@@ -190,7 +193,7 @@ fn start_discovery(args: &ServeArgs) -> Outcome<Option<Discovery>> {
     if !args.discover {
         return Ok(None);
     }
-    Discovery::start(&args.cluster, &args.addresses).map(Some).map_err(|error| {
+    Discovery::start(args.cluster.as_deref().unwrap_or(DEFAULT_CLUSTER), &args.addresses).map(Some).map_err(|error| {
         let is_io = matches!(error, coracle_discovery::Error::Service { .. });
         Failure::new(if is_io { Code::Io } else { Code::Configuration }, error.to_string())
     })
@@ -210,7 +213,7 @@ async fn start(
     let mut builder = builder
         .limits(Limits { value_bytes_max, batch_bytes_max, ..Limits::default() }, SessionLimits::default())
         .runtime(tokio::runtime::Handle::current())
-        .cluster(args.cluster.clone())
+        .insecure_plaintext_peers(args.insecure)
         .store_options(args.store_options())
         .client_address(client_address(args, api))
         .verify_interval(args.verify_interval.0)
@@ -227,6 +230,9 @@ async fn start(
                 options.replica.raft.lease_duration = args.election_timeout.min;
             }
         });
+    if let Some(name) = &args.cluster {
+        builder = builder.cluster(name);
+    }
     if let Some(storage) = &args.storage {
         builder = builder.storage_url(storage.clone());
     }
@@ -250,16 +256,7 @@ async fn start(
     }
     builder = args.addresses.iter().fold(builder, Builder::address);
     builder = check::binds(args)?.into_iter().fold(builder, Builder::bind);
-    if !args.peers.is_empty() {
-        builder = builder.peers(&args.peers);
-    } else if !args.join.is_empty() {
-        let role = if args.learner { JoinRole::Learner } else { JoinRole::Voter };
-        builder = builder.join(&args.join).join_role(role);
-    } else if args.standby {
-        builder = builder.standby();
-    } else if let Some(discovery) = discovery {
-        builder = builder.discover(discovery.addresses(), args.bootstrap_expect.map_or(0, usize::from));
-    }
+    builder = with_bootstrap_mode(builder, args, discovery);
     if has_network_address(args) {
         control.require_consent();
     }
@@ -270,6 +267,20 @@ async fn start(
         () = mistyped::warn(args, control) => {}
     }
     building.await
+}
+
+fn with_bootstrap_mode(builder: Builder, args: &ServeArgs, discovery: Option<&Discovery>) -> Builder {
+    if !args.peers.is_empty() {
+        builder.peers(&args.peers)
+    } else if !args.join.is_empty() {
+        builder.join(&args.join).join_role(if args.learner { JoinRole::Learner } else { JoinRole::Voter })
+    } else if args.standby {
+        builder.standby()
+    } else if let Some(discovery) = discovery {
+        builder.discover(discovery.addresses(), args.bootstrap_expect.map_or(0, usize::from))
+    } else {
+        builder
+    }
 }
 
 /// Returns whether other machines may know this node. Without data, it may then have lost its volume, whereas a node on

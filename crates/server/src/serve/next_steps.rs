@@ -37,6 +37,11 @@ pub(super) fn after_start(error: &BuildError, args: &ServeArgs) -> Steps {
             "Mount a volume, and copy any existing data to it. If the data may be lost:".to_owned(),
             vec![with_switch(args, "allow-weaker-durability")],
         ),
+        BuildError::NoClusterName => (
+            "Use a name that is unique on the network, and the same on all nodes. A cluster that was created without one is named coracle:"
+                .to_owned(),
+            vec![with_option(args, "cluster", "my-cluster")],
+        ),
         #[cfg(feature = "tls")]
         BuildError::NoCertificates { address } | BuildError::CertificateForOthers { address, .. } => {
             certificate(address, args)
@@ -311,8 +316,21 @@ fn not_accepted(refusal: &JoinRefusal, args: &ServeArgs) -> Steps {
         JoinRefusal::Wiped { member } | JoinRefusal::Incarnation { node: member } => wiped(args, *member),
         JoinRefusal::Copied { address, .. } => copied(args, address),
         JoinRefusal::StateMachine { .. } => other_machine(),
+        JoinRefusal::NoCertificate => standby(args),
         _ => ("Check the cluster's members:".to_owned(), vec!["coracle members".to_owned()]),
     }
+}
+
+/// Returns the next steps for a node that only an admin can add.
+fn standby(args: &ServeArgs) -> Steps {
+    let text = "Use TLS between peers, or start the node as a standby and add it as an admin (point --endpoints at a member). \
+                If it replaces a lost member, remove that one first with `coracle leave`:";
+    // --replace-wiped requires --peers or --join, so it must not come from a file or a variable either.
+    let overrides = if args.replace_wiped { &["--replace-wiped=false", "--standby"][..] } else { &["--standby"] };
+    let start = args.written.command(&[&WAYS[..], &["replace_wiped"]].concat(), overrides);
+    let role = if args.learner { " --learner" } else { "" };
+    let join = args.addresses.first().map(|address| format!("coracle join {}{role}", quote(&address.to_string())));
+    (text.to_owned(), [start].into_iter().chain(join).collect())
 }
 
 fn other_machine() -> Steps {
@@ -474,6 +492,8 @@ pub(super) mod tests {
                 StartError::from(JoinRefusal::Copied { node: member, address: address.clone() }).into(),
                 "data-new --join",
             ),
+            (StartError::from(JoinRefusal::NoCertificate).into(), "--standby\ncoracle join /ip4/10.0.0.1/tcp/9490"),
+            (BuildError::NoClusterName, "--cluster my-cluster"),
             (StartError::from(JoinRefusal::Founding).into(), "coracle members"),
             (Configuration::ClusterName { found: name.clone(), expected: name }.into(), "--cluster c"),
             (Configuration::IdentityMissing.into(), "coracle doctor "),

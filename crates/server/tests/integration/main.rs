@@ -15,6 +15,8 @@ mod moving;
 mod open_files;
 mod partial_failures;
 mod partial_restore;
+#[cfg(feature = "tls")]
+mod peer_port;
 mod peers_missing;
 mod privacy;
 mod replacing;

@@ -60,8 +60,15 @@ impl SharedNodeState {
         })
     }
 
-    /// Answers a successor. The leader notes the request, and acts on it in the background.
-    pub(crate) fn answer_successor(&self, status: &Status, request: ReplaceRequest, inbox: &Inbox) -> JoinAnswer {
+    /// Answers a successor. The leader notes the request, and acts on it in the background, unless `turn_away` has an
+    /// answer for the node.
+    pub(crate) fn answer_successor(
+        &self,
+        status: &Status,
+        request: ReplaceRequest,
+        inbox: &Inbox,
+        turn_away: impl FnOnce(&NodeRecord) -> Option<JoinAnswer>,
+    ) -> JoinAnswer {
         let ReplaceRequest { group, record, cluster_name, machine } = request;
         let ours = &self.bootstrap.machine;
         if cluster_name == self.own().cluster_name && !ours.is_compatible(&machine) {
@@ -93,6 +100,9 @@ impl SharedNodeState {
         let answer = match (former.first(), self.replacements.silence.get()) {
             _ if voters > 1 => refused("several voters have this node's addresses"),
             (Some(member), Some(silence)) => {
+                if let Some(answer) = turn_away(&request.record) {
+                    return answer;
+                }
                 self.replacements.add(request.record);
                 inbox.push_control(Control::SuccessorWaiting);
                 not_yet(&format!(
