@@ -110,10 +110,14 @@ fn c01_peer_port_of_the_server_admits_nodes_as_documented() {
         let port = ports::free();
         let mut serve = coracle(&["serve", &address(port, protocol), "--bind", &format!("{host}:{port}")]);
         serve.args(["--api", "127.0.0.1:0", "--storage", "memory:", "--exit-with-stdin", "--log-level", "error"]);
-        serve.args(["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key]);
+        if !protocol.is_empty() {
+            serve.args(["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key]);
+        }
         serve.args(is_insecure.then_some("--insecure"));
         if expected == [NoListener; 2] {
-            assert_eq!(serve.output().unwrap().status.code(), Some(78));
+            let refused = serve.output().unwrap();
+            let message = String::from_utf8(refused.stderr).unwrap();
+            assert!(refused.status.code() == Some(78) && message.contains("--insecure"), "{message}");
             continue;
         }
         let member = Served::spawn(&mut serve);
