@@ -106,8 +106,8 @@ impl JoinRequests {
         JoinRequests { state: Mutex::new(State { pending: BTreeMap::new(), next_request: FIRST_REQUEST, limiter }) }
     }
 
-    /// Answers a request. The leader proposes the membership change if one is necessary, unless `turn_away` has an answer
-    /// for the node.
+    /// Answers a request. The leader proposes the membership change if one is necessary, unless `turn_away` has an
+    /// answer for the node.
     pub(crate) fn answer(
         &self,
         node: &SharedNodeState,
