@@ -155,6 +155,33 @@ class Release:
         print(f"ok  {step}")
 
 
+def check_closed(release: Release) -> None:
+    """Checks a new cluster's users, and that neither a node's certificate nor a port forward gives access."""
+    marker = Path("data-coracle-0/coracle-data/needs-users")
+    release.net.until("the users are added", lambda: not marker.exists())
+    users = {user["user"]: user for user in json.loads(release.admin("user", "list", "--json"))}
+    roles = {name: user["roles"] for name, user in users.items()}
+    assert roles == {"admin": ["admin"], "backup": ["backup"], "prometheus": ["read:prometheus/"]}, roles
+    get = "coracle get step/00 --endpoints 127.0.0.1:9590; [ $? -eq 77 ]"
+    for prefix in ["", "unset CORACLE_CLIENT_TLS_CERT CORACLE_CLIENT_TLS_KEY; "]:
+        release.pod(0).exec("sh", "-c", prefix + get)
+    assert not any(user["token"] or user["password"] for user in users.values()), users
+    print("ok  close a new cluster")
+
+
+def existing_cluster(release: Release) -> None:
+    """Checks that a cluster without users gets none, even if the first pod loses its volume while all are down."""
+    release.admin("user", "disable-auth", "--yes")
+    for volumes in [False, True]:
+        release.upgrade(release.replicas)
+        release.delete(*range(1, release.replicas))
+        release.recreate(0, volumes=volumes)
+        release.create(*range(1, release.replicas))
+        release.check(f"restart a cluster without users, {'without' if volumes else 'with'} the first volume")
+        assert not Path("data-coracle-0/coracle-data/needs-users").exists()
+        assert not json.loads(release.admin("user", "list", "--json"))
+
+
 def scrape(release: Release) -> None:
     tls = release.objects["ServiceMonitor"]["spec"]["endpoints"][0]["tlsConfig"]
     secret, host = "/etc/coracle/prometheus", tls["serverName"]
@@ -275,6 +302,7 @@ def single_pod(net: Network, record: Path) -> None:
     release = Release(net)
     release.upgrade(1)
     release.check("install a single pod")
+    check_closed(release)
     net.until("the bootstrap is recorded", lambda: "bootstrapped" in record.read_text())
 
     release.recreate(0, volumes=True)
@@ -299,10 +327,7 @@ def main(net: Network) -> None:
     release = Release(net)
     release.upgrade(3)
     release.check("install")
-    scrape(release)
-    for user, role in [("admin", "admin"), ("backup", "backup"), ("prometheus", "read:prometheus/")]:
-        release.admin("user", "add", user, "--role", role, "--certificate")
-    release.check("add users")
+    check_closed(release)
     scrape(release)
     client_ports(release)
     scaling(release)
@@ -313,6 +338,7 @@ def main(net: Network) -> None:
         release.check(f"scale to {replicas}")
         net.until("the existing cluster is recorded", lambda: "bootstrapped" in record.read_text())
     backup_and_restore(release)
+    existing_cluster(release)
 
 
 if __name__ == "__main__":

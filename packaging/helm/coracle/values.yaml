@@ -13,6 +13,7 @@ tls:
   # Use mutual TLS between nodes, and TLS on the client ports. Choose this before the first install.
   enabled: true
   # Secrets with the keys ca.crt, tls.crt and tls.key. Defaults: NAME-node, NAME-admin, NAME-backup and NAME-prometheus.
+  # A new cluster gets the users admin, backup and prometheus, so those must be the client certificates' common names.
   nodeSecret: ""
   adminSecret: ""
   # An upgrade that finds no NAME-backup keeps using the admin secret for backups.

@@ -18,14 +18,47 @@ done
 replace=''
 if [ "$replicas" -ge 2 ] && coracle serve --help | grep -q -e --replace-wiped; then replace=--replace-wiped; fi
 
-# Bootstrapping needs every replica to be empty, so a pod that overlooks a cluster here cannot create a second one.
 # Exit code 77 means that a cluster exists, but rejected the credentials.
+cluster_responds() { coracle status --timeout 3s --endpoints "$endpoints" >/dev/null 2>&1 || [ $? -eq 77 ]; }
+has_joined() { grep -qs '^cluster = [0-9a-f]' "$data/identity"; }
+others_are_empty() {
+  for n in $(seq 1 $((replicas - 1))); do
+    coracle bootstrap --timeout 3s --endpoints "$(host "$n"):9590" >/dev/null || return
+  done
+}
+
+# `user recover` works whether or not an earlier attempt has added users. The second one revokes the first one's token.
+add_users() (
+  export CORACLE_ENDPOINTS="$(host 0):9590"
+  token=$(mktemp -u)
+  trap 'rm -f "$token"' EXIT
+  add() { coracle --credentials "$token" user add "$@" || coracle --credentials "$token" user change "$@"; }
+  coracle user recover admin --dir "$data" --certificate --output "$token" &&
+    add backup --role backup --certificate &&
+    add prometheus --role read:prometheus/ --certificate &&
+    coracle user recover admin --dir "$data" --certificate
+)
+
+# Only a new cluster gets users, because they would lock out an existing cluster's applications. Helm cannot tell the
+# two apart under Argo CD, but the first pod can: no cluster forms before its node starts. The marker is in the data
+# directory, so that a restore does not inherit it.
+marker=$data/needs-users
+if [ -n "$tls" ] && [ "$number" -eq 0 ]; then
+  until has_joined || [ -e "$marker" ] || cluster_responds; do
+    if others_are_empty; then (umask 077 && mkdir -p "$data" && touch "$marker") || exit; else sleep 1; fi
+  done
+  if [ -e "$marker" ]; then
+    { until has_joined && add_users; do sleep 1; done; rm "$marker"; } &
+  fi
+fi
+
+# Bootstrapping needs every replica to be empty, so a pod that overlooks a cluster here cannot create a second one.
 set -- --peers "$peers" ${replace:+"$replace"}
-if coracle status --timeout 3s --endpoints "$endpoints" >/dev/null 2>&1 || [ $? -eq 77 ] || [ "$number" -ge "$replicas" ]; then
+if cluster_responds || [ "$number" -ge "$replicas" ]; then
   set -- --join "$peers" ${replace:+"$replace"}
   # An empty node tries once to join or to replace its former self, which an older leader refuses. Otherwise it waits
   # for the admin pod, which removes any former member at this address.
-  if ! grep -qs '^cluster = [0-9a-f]' "$data/identity"; then
+  if ! has_joined; then
     if [ -z "$replace" ] || [ -e "$data/identity" ] || [ "$number" -ge "$replicas" ]; then set -- --standby; fi
   fi
 fi
