@@ -129,6 +129,8 @@ class Site:
         self.path("install-node.sh").write_text(start.block(1))
         self.run(start.block(2))
         until("the nodes are ready", lambda: all(self.path("/run/service/ready", host).exists() for host in NODES))
+        local = "coracle get a --endpoints 10.0.0.1:9590 --tls-ca /etc/coracle/ca.pem"
+        assert "certificate required" in self.run(local, on=NODES[0], code=77), "the cluster is open before step 3"
         self.run(users.block())
         self.check()
 

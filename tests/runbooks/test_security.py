@@ -140,8 +140,6 @@ def test_require_client_certificates(site: Site) -> None:
     site.production()
     get = f"{TOKEN_ONLY} get check/1 --credentials web.token --endpoints 10.0.0.1:9590 --no-member-refresh"
     site.run("cat >> /etc/coracle.toml; systemctl restart coracle", on=NODES[0], stdin="client-cert-auth = true\n")
-    site.run("rm certs/ada.pem certs/ada.key")
-    site.run(MANUAL["security.md#require-client-certificates"].block())
     site.check()
     assert "certificate" in site.run(get, code=77)
     until("the health check passes", lambda: site.run(f"{CURL} --fail https://10.0.0.1:9790/health/ready"))
@@ -150,7 +148,7 @@ def test_require_client_certificates(site: Site) -> None:
 def test_secure_a_running_cluster(site: Site) -> None:
     site.install(*NODES)
     create, serve = MANUAL["security.md#mutual-tls-between-nodes"].block().split("\n", 1)
-    site.run(f"{create} --user ada; export CORACLE_ENDPOINTS={','.join(f'{host}:9590' for host in NODES)}")
+    site.run(f"{create}; export CORACLE_ENDPOINTS={','.join(f'{host}:9590' for host in NODES)}")
     nodes: dict[str, subprocess.Popen[bytes]] = {}
 
     def restart(host: str, command: str) -> None:
@@ -182,7 +180,9 @@ def test_secure_a_running_cluster(site: Site) -> None:
 
     for host in NODES:
         restart(host, for_host(serve.replace("9490", "9491"), host))
-    until("TLS for clients", lambda: site.run(MANUAL["security.md#tls-for-clients"].block(), on=NODES[0]))
+    issue, status = MANUAL["security.md#tls-for-clients"].block().splitlines()
+    site.run(issue)
+    until("TLS for clients", lambda: site.run(status))
     site.run("export CORACLE_CLIENT_TLS_{CA=certs/ca.pem,CERT=certs/ada.pem,KEY=certs/ada.key}")
     site.check()
     assert "write:sessions/ read:config/" in site.run(MANUAL["security.md#users-and-roles"].block())

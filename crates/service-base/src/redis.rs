@@ -283,7 +283,7 @@ impl Rights for Caller {
     }
 
     fn user(&self) -> Result<Arc<User>> {
-        Caller::user(self)
+        self.data_user()
     }
 }
 

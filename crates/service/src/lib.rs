@@ -24,9 +24,9 @@
 //! # Security
 //!
 //! Ports refuse to listen on non-loopback addresses without TLS, which needs the `tls` feature. Until the cluster has
-//! users, only local clients and clients with a certificate from the cluster's CA are let in. After `coracle user add`,
-//! every port requires authentication. [`Builder::insecure`] opts out of the first two rules, and
-//! [`Builder::client_cert_auth`] requires a certificate from every client.
+//! users, a TLS port admits only clients with a certificate from the cluster's CA. After `coracle user add`, every port
+//! requires authentication. [`Builder::insecure`] opts out of the first rule, and [`Builder::client_cert_auth`]
+//! requires a certificate from every client.
 //!
 //! # Smaller builds
 //!

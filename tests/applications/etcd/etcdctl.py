@@ -55,7 +55,7 @@ run(CORACLE, "certs", "--host", "127.0.0.1")
 Path("password").write_text("correct horse battery")
 tls = ["--tls-ca", "certs/ca.pem", "--tls-cert", "certs/127.0.0.1.pem", "--tls-key", "certs/127.0.0.1.key"]
 with node("--storage", "file:secure", "--api-tls", *tls, peer="/tls") as api:
-    add = [CORACLE, "--endpoints", api, *tls[:2], "user", "add", "ada", "--role", "admin", "--password-file", "password"]
+    add = [CORACLE, "--endpoints", api, *tls, "user", "add", "ada", "--role", "admin", "--password-file", "password"]
     until("the user is added", lambda: run(*add) is not None)
     secure = [f"--endpoints=https://{api}", "--cacert=certs/ca.pem"]
     check(1, *secure, "--user=ada:correct horse battery")

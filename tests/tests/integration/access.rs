@@ -41,6 +41,14 @@ fn add_admin(cluster: &Cluster, options: &[&str]) -> String {
     file(cluster, "ada.token", &added.stdout)
 }
 
+/// Like [`add_admin`], on a TLS port and without a client certificate.
+fn recover_admin(cluster: &Cluster, ca: &str) -> String {
+    let data = cluster.nodes[0].data.display().to_string();
+    let args = ["--tls-ca", ca, "user", "recover", "ada", "--dir", &data];
+    let added = eventually("the first user is added", || succeeds(cluster.cli(&args)));
+    file(cluster, "ada.token", &added.stdout)
+}
+
 fn succeeds(output: CommandOutput) -> Result<CommandOutput, String> {
     if output.code == Some(0) { Ok(output) } else { Err(format!("{output:?}")) }
 }
@@ -144,16 +152,17 @@ fn clients_use_tls_and_may_log_in_with_certificates() {
     };
     expect_refused(cluster.cli(&["get", "k"]), "this port requires TLS");
     let with_ca = ["--tls-ca".to_owned(), ca.clone()];
-    run(&with_ca, &["put", "k", SECRET]).expect(0);
+    expect_refused(run(&with_ca, &["get", "k"]), "client certificate required");
+    let node = tls_options(&cluster, &path("127.0.0.1.pem"), &path("127.0.0.1.key"));
+    run(&node, &["put", "k", SECRET]).expect(0);
 
-    let ada = add_admin(&cluster, &["--tls-ca", &ca]);
+    let ada = recover_admin(&cluster, &ca);
     run(&with_ca, &["--credentials", &ada, "user", "change", "ada", "--certificate"]).expect(0);
     coracle(["certs", "--dir", &certs, "--user", "ada"]).expect(0);
     let valid = tls_options(&cluster, &path("ada.pem"), &path("ada.key"));
     assert_eq!(run(&valid, &["get", "k"]).expect(0).stdout, SECRET);
     expect_refused(run(&with_ca, &["get", "k"]), "no credentials");
     expect_refused(run(&expired_certificate(&cluster), &["get", "k"]), "certificate expired on 2020-12-31");
-    let node = tls_options(&cluster, &path("127.0.0.1.pem"), &path("127.0.0.1.key"));
     expect_refused(run(&node, &["get", "k"]), "does not match a user");
 
     // A certificate of another CA takes the place of the node's own while it runs.
@@ -215,11 +224,12 @@ fn redis_clients_use_tls_and_log_in_as_users() {
     };
 
     let mut anyone = connect("");
-    redis::cmd("SET").arg("b/1").arg(SECRET).exec(&mut anyone).unwrap();
+    expect_denied(&mut anyone, "client certificate required");
     let plaintext = redis::Client::open(format!("redis://{address}")).unwrap();
     expect_denied(&mut plaintext.get_connection_with_timeout(TIMEOUT).unwrap(), "this port requires TLS");
 
-    let ada = add_admin(&cluster, &["--tls-ca", &ca]);
+    let ada = recover_admin(&cluster, &ca);
+    cluster.cli(&["--tls-ca", &ca, "--credentials", &ada, "put", "b/1", SECRET]).expect(0);
     expect_denied(&mut anyone, "no credentials");
     let add_web = ["--tls-ca", &ca, "--credentials", &ada, "user", "add", "web", "--role", "write:a/"];
     let token = cluster.cli(&add_web).expect(0).stdout;

@@ -16,7 +16,10 @@ use crate::{
 pub(crate) async fn run(cli: Cli) -> Outcome {
     let cluster = cli.cluster.without_https()?;
     match cli.command {
-        Command::Serve(args) => serve::run(&cluster, *args, reload_log_level).await.map_err(serve::explain_service),
+        Command::Serve(args) => {
+            args.config.as_deref().map(super::sources::check_password_is_private).transpose()?;
+            serve::run(&cluster, *args, reload_log_level).await.map_err(serve::explain_service)
+        }
         Command::Put(args) => keys::put(&cluster, args).await,
         Command::Get(args) => keys::get(&cluster, args).await,
         Command::Del(args) => keys::del(&cluster, args).await,

@@ -2,7 +2,7 @@
 //!
 //! They are converted to command-line arguments, so that every option is defined only once.
 
-use std::{ffi::OsString, fs, io, path::Path};
+use std::{ffi::OsString, fs, io, os::unix::fs::PermissionsExt, path::Path};
 
 use clap::{
     Arg, Command, CommandFactory, Error,
@@ -12,7 +12,10 @@ use toml::{Table, Value};
 
 use super::Cli;
 use crate::{
-    common::secrets::hide_logins,
+    common::{
+        exit::{Code, Failure, Outcome},
+        secrets::hide_logins,
+    },
     serve::written::{CONFIG, Setting, Written, keys},
 };
 
@@ -148,6 +151,24 @@ fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Err
         settings.extend(setting.map(|setting| (setting, place.to_string())));
     }
     Ok(settings)
+}
+
+/// Rejects a config file that every account can read if its storage URL contains a password, even an overridden one.
+pub(super) fn check_password_is_private(file: &Path) -> Outcome {
+    // A pipe cannot be read twice.
+    let is_public = fs::metadata(file).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
+    if !is_public {
+        return Ok(());
+    }
+    let settings = from_file(&options_in_files(), file).unwrap_or_default();
+    let mut storage = settings.iter().filter(|(setting, _)| setting.id == "storage").flat_map(|(it, _)| &it.args);
+    if storage.all(|arg| hide_logins(&arg.to_string_lossy(), [arg.clone()]) == arg.to_string_lossy()) {
+        return Ok(());
+    }
+    let text = format!("{} is world-readable, and its storage URL contains a password", file.display());
+    Err(Failure::new(Code::Configuration, text).hint(
+        "Move the password to a private file, and add &password-file=FILE to the URL. Under systemd, pass that file with LoadCredential; elsewhere, `chmod o-r` on the config file is enough.",
+    ))
 }
 
 /// Describes a syntax error by its position. The parser's own message quotes the line, which may contain a password.

@@ -47,7 +47,7 @@ Examples:
   coracle --credentials bob.credentials user change bob --password-file new.password";
 
 const DISABLE_HELP: &str = "\
-Every client then has full access, except that with --api-tls, remote clients need a certificate from the cluster's CA.
+Every client then has full access, except that with --api-tls, clients need a certificate from the cluster's CA.
 The users' sessions are closed, and their leases can no longer be renewed. Adding a user enables authentication again.";
 
 const RECOVER_HELP: &str = "\

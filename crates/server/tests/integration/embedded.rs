@@ -262,7 +262,8 @@ fn tls_and_users_protect_every_port_of_an_embedded_node() {
     let [grpc, redis, http] = addresses(&server);
 
     let (admin, web) = (path("admin.token"), path("web.token"));
-    ok(grpc, &["--tls-ca", &ca, "user", "add", "admin", "--role", "admin", "--output", &admin]);
+    let certified = ["--tls-ca", &ca, "--tls-cert", &path("127.0.0.1.pem"), "--tls-key", &path("127.0.0.1.key")];
+    ok(grpc, &[&certified[..], &["user", "add", "admin", "--role", "admin", "--output", &admin]].concat());
     let as_admin = |args: &[&str]| ok(grpc, &[&["--tls-ca", &ca, "--credentials", &admin], args].concat());
     as_admin(&["user", "add", "web", "--role", "write:web/", "--output", &web]);
     as_admin(&["status"]);

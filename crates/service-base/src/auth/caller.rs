@@ -109,6 +109,23 @@ impl Caller {
         user
     }
 
+    /// Like [`Caller::user`], for a request that reads or writes data.
+    ///
+    /// # Errors
+    /// Also those of [`Caller::check_not_removed`].
+    pub(crate) fn data_user(&self) -> Result<Arc<User>> {
+        self.check_not_removed()?;
+        self.user()
+    }
+
+    /// Checks that this node may serve data.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if it has been removed from its cluster.
+    pub(crate) fn check_not_removed(&self) -> Result<()> {
+        self.0.access.removal.check()
+    }
+
     /// Checks that this node knows its cluster's users.
     ///
     /// # Errors

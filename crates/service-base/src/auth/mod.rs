@@ -9,6 +9,7 @@ mod claims;
 pub(crate) mod compat;
 mod passwords;
 pub(crate) mod recovery;
+mod removal;
 pub(crate) mod secret;
 mod store;
 #[cfg(test)]
@@ -42,6 +43,7 @@ pub(crate) use self::{
 use self::{
     caller::{Login, Proof},
     passwords::PasswordChecks,
+    removal::Removal,
     secret::hash_token,
 };
 use crate::{
@@ -68,6 +70,7 @@ pub(crate) struct AccessControl {
     /// `None` until [`AccessControl::follow`] is called.
     node: Option<Node>,
     pub(crate) completeness: Completeness,
+    removal: Removal,
     passwords: Arc<PasswordChecks>,
     /// The node's data directory.
     directory: Option<Arc<Path>>,
@@ -84,15 +87,18 @@ impl AccessControl {
             users,
             node: None,
             completeness: Completeness::default(),
+            removal: Removal::default(),
             passwords: Arc::new(PasswordChecks::new()?),
             directory: directory.map(Arc::from),
             audit: Audit::new(),
         })
     }
 
-    /// Rejects authentication until the node's user table is complete. Spawns a task on `tasks`.
+    /// Rejects authentication until the node's user table is complete, and data requests once the node has been
+    /// removed. Spawns tasks on `tasks`.
     pub(crate) async fn follow(self, node: &Node, tasks: &mut JoinSet<()>) -> AccessControl {
-        AccessControl { node: Some(node.clone()), completeness: Completeness::follow(node, tasks).await, ..self }
+        let completeness = Completeness::follow(node, tasks).await;
+        AccessControl { node: Some(node.clone()), completeness, removal: Removal::follow(node, tasks), ..self }
     }
 
     /// Authenticates a client by its credentials, or otherwise by its certificate. Until the first user exists, every
@@ -216,7 +222,10 @@ impl AccessControl {
     async fn authenticate(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Login> {
         let table = self.table();
         if table.is_empty() {
-            return peer.check_trusted().map(|()| Login::Anyone);
+            return match (peer.check_trusted(), credentials) {
+                (Err(_), Some(Credentials::Token(token))) if self.is_recovery_token(token) => Ok(Login::Operator),
+                (trusted, _) => trusted.map(|()| Login::Anyone),
+            };
         }
         match credentials {
             None => {

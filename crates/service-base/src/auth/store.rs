@@ -122,7 +122,7 @@ impl store::Backend for CheckedKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         let kind = kind(&call);
         let result = async {
-            let user = self.caller.user()?;
+            let user = self.caller.data_user()?;
             let claims = check_call(&self.caller, &user, &call, &*self.kv)?;
             let answer = self.kv.call(call).await?;
             check_answer(&user, &answer, || is_same(&self.caller, &user))?;
@@ -154,7 +154,7 @@ impl store::Backend for CheckedKv {
         let caller = self.caller.clone();
         let range = spec.range.clone();
         let version = self.caller.version();
-        let checked = caller.user().and_then(|user| check_watch(&user, &range));
+        let checked = caller.data_user().and_then(|user| check_watch(&user, &range));
         record(self.audit.as_ref(), "watch", &checked);
         match checked {
             Ok(()) => {
@@ -188,6 +188,7 @@ struct CheckedPipeline {
 
 impl CheckedPipeline {
     fn check(&mut self, call: &Call) -> Result<Option<Claims>> {
+        self.caller.check_not_removed()?;
         // The version is read before the user, so that the next call notices a change in between.
         let version = self.caller.version();
         if let Some((known, user)) = &self.user
@@ -270,6 +271,7 @@ struct CheckedWatch {
 impl CheckedWatch {
     /// Checks the range again if users have changed.
     fn check(&mut self) -> Result<()> {
+        self.caller.check_not_removed()?;
         let version = self.caller.version();
         if version != self.version {
             let checked = self.caller.user().and_then(|user| check_watch(&user, &self.range));

@@ -29,6 +29,7 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The HTTP port before the node has started. Only the liveness check succeeds.
 pub(crate) struct HttpPort {
     served: Arc<OnceLock<Served>>,
+    hides_keys: bool,
     task: ServingTask,
 }
 
@@ -39,17 +40,24 @@ pub(super) struct Served {
     pub(super) feed: Arc<Feed>,
     /// The node's host names.
     pub(super) names: Vec<String>,
+    /// Whether only users may see keys.
+    pub(super) hides_keys: bool,
 }
 
 impl HttpPort {
-    /// Starts accepting connections.
-    pub(crate) fn open(listener: TcpListener, security: &PortSecurity, connections_max: usize) -> HttpPort {
+    /// Starts accepting connections. With `hides_keys`, the dashboard shows no keys until the cluster has users.
+    pub(crate) fn open(
+        listener: TcpListener,
+        security: &PortSecurity,
+        hides_keys: bool,
+        connections_max: usize,
+    ) -> HttpPort {
         let served = Arc::new(OnceLock::new());
         let security = security.with_protocols(&[b"http/1.1"]);
         // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
         let slots = Slots::new("HTTP", connections_max.min(CONNECTIONS_MAX), Duration::ZERO);
         let task = ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), stop));
-        HttpPort { served, task }
+        HttpPort { served, hides_keys, task }
     }
 
     /// Starts showing a node, and spawns the tasks that update the dashboard on `tasks`.
@@ -66,7 +74,14 @@ impl HttpPort {
         let own = local.node.status().members.into_iter().find(|member| member.is_self);
         let recorded = own.map(|member| member.client_address).filter(|address| !address.is_empty());
         let names = host::names(local.node.addresses(), advertised.or(recorded.as_deref()));
-        self.served.get_or_init(|| Served { local: Arc::clone(local), access: access.clone(), feed, names });
+        let hides_keys = self.hides_keys;
+        self.served.get_or_init(|| Served {
+            local: Arc::clone(local),
+            access: access.clone(),
+            feed,
+            names,
+            hides_keys,
+        });
         self.task
     }
 }

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use coracle::{
     client::pb::Role,
-    level::{Error, Result},
+    level::{Error, Result, auth::UserId},
 };
 use http_body::Body as HttpBody;
 use tonic::{
@@ -65,11 +65,17 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
 }
 
 const NO_CLUSTER: &str = "this node has not joined a cluster yet; run `coracle bootstrap` to see which peers it is waiting for, or check its log";
+const KEYS_HIDDEN: &str =
+    "keys are hidden, because the gRPC port (--api) does not listen on this address; add users to browse them here";
 
 /// Responds to a request that requires authentication once users exist.
 async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<Response> {
     let caller = connection.log_in(served, &head.headers).await?;
     let query = Query::new(head.uri.query().unwrap_or_default());
+    let wants_keys = matches!(head.uri.path(), "/key" | "/folder") || query.range().is_some();
+    if wants_keys && served.hides_keys && caller.user()?.id == UserId::ANYONE {
+        return Err(Error::PermissionDenied(KEYS_HIDDEN.to_owned()));
+    }
     Ok(match head.uri.path() {
         "/metrics" => with_type("text/plain; version=0.0.4; charset=utf-8", served.local.metrics().to_string()),
         "/events" => viewer::stream(served, caller, &query, connection.activity.begin_request())?,

@@ -38,7 +38,7 @@ struct Port {
 
 async fn open() -> (SocketAddr, HttpPort) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    (listener.local_addr().unwrap(), HttpPort::open(listener, &PortSecurity::plaintext(false), 20))
+    (listener.local_addr().unwrap(), HttpPort::open(listener, &PortSecurity::plaintext(false), false, 20))
 }
 
 /// Opens a port that shows a new node and this store's keys.

@@ -63,6 +63,9 @@ impl Right {
 
     /// Checks that a client has the permission, and otherwise records `request` in the audit log.
     pub(super) async fn check(self, caller: &Caller, request: &str) -> Result<()> {
+        if matches!(self, Right::Backup | Right::StaleBackup) {
+            caller.check_not_removed()?;
+        }
         let checked = match self {
             Right::Anyone | Right::User => Ok(()),
             Right::Password => caller.password().map(drop),

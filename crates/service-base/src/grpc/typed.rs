@@ -170,7 +170,7 @@ impl TypedService {
         let (api, caller, peer) = self.parts()?;
         // The connection may have authenticated before the cluster had a store for users.
         caller.check_users_known().await?;
-        let user = caller.user()?;
+        let user = caller.data_user()?;
         let author = match user.id {
             UserId::ANYONE => peer.check_local_or_certified().map(|()| Author::Anyone)?,
             id if user.is_admin() => Author::Admin(id),

@@ -43,9 +43,9 @@ pub(crate) struct PortSecurity {
     /// Limits the log lines about rejected certificates.
     #[cfg(feature = "tls")]
     pub(crate) rejections: Arc<LogLimit>,
-    /// Whether clients on other machines need no certificate while the cluster has no users.
-    pub(crate) trusts_network: bool,
-    /// Whether every client needs a certificate, regardless of its address and other credentials.
+    /// Whether a port without TLS may listen beyond loopback.
+    pub(crate) allows_plaintext: bool,
+    /// Whether every client needs a certificate, even if it has other credentials.
     pub(crate) requires_certificate: bool,
     /// The budget that each accepted connection gets an account in.
     pub(crate) budget: Budget,
@@ -53,13 +53,13 @@ pub(crate) struct PortSecurity {
 
 impl PortSecurity {
     /// Returns the settings for a plaintext port.
-    pub(crate) fn plaintext(trusts_network: bool) -> PortSecurity {
+    pub(crate) fn plaintext(allows_plaintext: bool) -> PortSecurity {
         PortSecurity {
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
             rejections: Arc::new(LogLimit::new(REJECTIONS_MAX.0, REJECTIONS_MAX.1)),
-            trusts_network,
+            allows_plaintext,
             requires_certificate: false,
             budget: Budget::default(),
         }
@@ -86,9 +86,9 @@ impl PortSecurity {
         false
     }
 
-    /// Returns whether a port may listen on `address`. Plaintext beyond loopback needs a trusted network.
+    /// Returns whether a port may listen on `address`.
     pub(crate) fn allows(&self, address: SocketAddr) -> bool {
-        self.has_tls() || self.trusts_network || address.ip().is_loopback()
+        self.has_tls() || self.allows_plaintext || address.ip().is_loopback()
     }
 
     /// Wraps a connection to the named port. The TLS handshake happens when the returned socket is first used.
@@ -100,11 +100,9 @@ impl PortSecurity {
             _ => false,
         };
         let port = local.map(|local| local.port());
-        let is_trusted = is_local || self.trusts_network;
         let requires_certificate = self.requires_certificate;
         let account = self.budget.account(name, address);
-        let peer =
-            Peer { address, port, account, is_local, is_trusted, requires_certificate, handshake: Arc::default() };
+        let peer = Peer { address, port, account, is_local, requires_certificate, handshake: Arc::default() };
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             let securing = secure(tls.clone(), stream, peer.clone(), Arc::clone(&self.rejections));
@@ -176,8 +174,6 @@ pub(crate) struct Peer {
     pub(crate) port: Option<u16>,
     pub(crate) account: Account,
     is_local: bool,
-    /// Whether the client is on this machine, or in a network that the operator trusts.
-    is_trusted: bool,
     requires_certificate: bool,
     handshake: Arc<OnceLock<Handshake>>,
 }
@@ -231,19 +227,21 @@ impl Peer {
     }
 
     /// Checks that the client may have full access in a cluster without users.
+    ///
+    /// A plaintext port is on loopback or was opened explicitly. On a TLS port, a local address proves nothing, because
+    /// it may be a proxy's.
     pub(crate) fn check_trusted(&self) -> Result<()> {
         self.check_certificate()?;
         match self.handshake.get() {
-            Some(Handshake::Certified(_)) => Ok(()),
-            _ if self.is_trusted => Ok(()),
+            Some(Handshake::Plaintext | Handshake::Certified(_)) => Ok(()),
             Some(Handshake::Invalid(fault)) => denied(fault),
             _ => denied(
-                "client certificate required: until the cluster has users, remote clients need a certificate signed by its CA",
+                "client certificate required: until the cluster has users, TLS clients need a certificate signed by its CA",
             ),
         }
     }
 
-    /// Like [`Peer::check_trusted`], but a trusted network is not enough.
+    /// Like [`Peer::check_trusted`], but rejects plaintext clients on other machines.
     pub(crate) fn check_local_or_certified(&self) -> Result<()> {
         if self.is_local || matches!(self.handshake.get(), Some(Handshake::Certified(_))) {
             return Ok(());
@@ -266,7 +264,7 @@ impl Peer {
 
 #[cfg(test)]
 #[test]
-fn c39_trusted_network_does_not_admit_a_typed_client_without_a_certificate() {
+fn c39_plaintext_port_does_not_admit_a_typed_client_without_a_certificate() {
     let remote = |certificate| Peer { is_local: false, ..Peer::with(true, certificate) };
     assert!(remote(None).check_trusted().is_ok() && remote(None).check_local_or_certified().is_err());
     assert!(remote(Some("worker")).check_local_or_certified().is_ok());
@@ -274,15 +272,15 @@ fn c39_trusted_network_does_not_admit_a_typed_client_without_a_certificate() {
 
 #[cfg(test)]
 impl Peer {
-    /// Returns a client with these properties. `certificate` is the name in its certificate.
-    pub(crate) fn with(is_trusted: bool, certificate: Option<&str>) -> Peer {
-        let handshake = certificate.map_or(Handshake::Plaintext, |name| Handshake::Certified(Some(name.to_owned())));
+    /// Returns a local client, or a remote one that uses TLS. `certificate` is the name in its certificate.
+    pub(crate) fn with(is_local: bool, certificate: Option<&str>) -> Peer {
+        let anonymous = if is_local { Handshake::Plaintext } else { Handshake::Anonymous };
+        let handshake = certificate.map_or(anonymous, |name| Handshake::Certified(Some(name.to_owned())));
         Peer {
             account: coracle_listener::Budget::default().account("test", None),
             address: None,
             port: None,
-            is_local: is_trusted,
-            is_trusted,
+            is_local,
             requires_certificate: false,
             handshake: Arc::new(handshake.into()),
         }

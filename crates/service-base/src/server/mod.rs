@@ -12,7 +12,13 @@ mod verdict_tests;
 #[cfg(test)]
 mod worker_tests;
 
-use std::{collections::BTreeMap, fmt, future::pending, net::SocketAddr, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    future::pending,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
@@ -125,8 +131,8 @@ impl Builder {
 
     /// Requires TLS on every port. Only health checks are still answered in plaintext.
     ///
-    /// Clients can authenticate with a certificate signed by the same CA. Peer connections are configured separately,
-    /// on the node's builder.
+    /// Every client, even a local one, then needs a user's credentials or, until the cluster has users, a certificate
+    /// signed by the same CA. Peer connections are configured separately, on the node's builder.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Builder {
         self.security.tls = Some(tls);
@@ -136,19 +142,19 @@ impl Builder {
     /// Requires a certificate signed by the CA from every client, like `coracle serve --client-cert-auth`. Disabled by
     /// default, and needs TLS.
     ///
-    /// This includes local clients and those with a password or token, and overrides [`insecure`](Self::insecure).
-    /// Health checks and `coracle user recover` need no certificate.
+    /// This includes clients with a password or token. Health checks and `coracle user recover` need no certificate.
     pub fn client_cert_auth(mut self, is_required: bool) -> Builder {
         self.security.requires_certificate = is_required;
         self
     }
 
-    /// Trusts the network, like `coracle serve --insecure`. Disabled by default.
+    /// Allows plaintext on non-loopback addresses, like `coracle serve --insecure`. Disabled by default, and has no
+    /// effect with TLS.
     ///
-    /// This allows plaintext on non-loopback addresses. Until the cluster has users, it also gives **every client full
-    /// access**, with or without TLS.
+    /// Until the cluster has users, **anyone who reaches such a port has full access**. The dashboard, however, shows
+    /// keys on a non-loopback address only if the gRPC port listens there too.
     pub fn insecure(mut self, insecure: bool) -> Builder {
-        self.security.trusts_network = insecure;
+        self.security.allows_plaintext = insecure;
         self
     }
 
@@ -256,6 +262,8 @@ impl Builder {
         let connections_max = self.connections_max.unwrap_or(open_files::default_connections_max(listeners.len()));
         let security = &self.security;
         let control = BootstrapControl::default();
+        let ip = |port| addresses.get(&port).map(SocketAddr::ip);
+        let hides_keys = !security.has_tls() && ip(Port::Http).is_some_and(|http| is_more_open(http, ip(Port::Grpc)));
         let mut take = |port| listeners.remove(&port);
         let grpc = take(Port::Grpc).map(|listener| GrpcPort::open(listener, &self, connections_max, &control));
         Ok(Listeners {
@@ -266,7 +274,7 @@ impl Builder {
             }),
             #[cfg(feature = "redis")]
             redis_settings: self.redis.clone(),
-            http: take(Port::Http).map(|listener| HttpPort::open(listener, security, connections_max)),
+            http: take(Port::Http).map(|listener| HttpPort::open(listener, security, hides_keys, connections_max)),
             addresses,
             control,
             advertised: self.advertised,
@@ -296,6 +304,13 @@ impl Builder {
         };
         self.ports.iter().map(check).collect()
     }
+}
+
+/// Returns whether other machines may reach the HTTP port at an address on which the gRPC port does not listen.
+fn is_more_open(http: IpAddr, grpc: Option<IpAddr>) -> bool {
+    // The IPv6 wildcard address also accepts IPv4.
+    let covers = |grpc: IpAddr| grpc == http || grpc.is_unspecified() && (grpc.is_ipv6() || http.is_ipv4());
+    !http.is_loopback() && !grpc.is_some_and(covers)
 }
 
 /// Bound ports that are waiting for their node. Created by [`Builder::bind`].

@@ -145,3 +145,21 @@ async fn sentinel_port_names_the_advertised_redis_port_and_closes_with_it() {
     server.drain().await;
     assert_eq!(stream.read(&mut reply).await.unwrap(), 0);
 }
+
+#[test]
+fn dashboard_is_more_open_unless_grpc_listens_on_its_addresses() {
+    for (http, grpc, expected) in [
+        ("127.0.0.1", None, false),
+        ("10.0.0.1", Some("10.0.0.1"), false),
+        ("10.0.0.1", Some("0.0.0.0"), false),
+        ("0.0.0.0", Some("::"), false),
+        ("10.0.0.1", None, true),
+        ("10.0.0.1", Some("127.0.0.1"), true),
+        ("192.0.2.1", Some("10.0.0.1"), true),
+        ("0.0.0.0", Some("10.0.0.1"), true),
+        ("::", Some("0.0.0.0"), true),
+    ] {
+        let is_more_open = super::is_more_open(http.parse().unwrap(), grpc.map(|ip| ip.parse().unwrap()));
+        assert_eq!(is_more_open, expected, "{http} {grpc:?}");
+    }
+}

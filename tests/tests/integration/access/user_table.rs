@@ -2,7 +2,11 @@
 
 use std::fs;
 
-use coracle::level::wire::{Op, Txn};
+use coracle::level::{
+    ReadAt,
+    store::Kv,
+    wire::{Op, Txn},
+};
 use coracle_tests::{
     cluster::Cluster,
     http,
@@ -194,4 +198,36 @@ fn redis_credentials_from_before_the_first_user_are_checked_later() {
     super::run_as(&cluster, &admin, &add).expect(0);
     coracle_tests::wait::wait_until("the credentials are checked again", || right.ask("GET k") == SECRET);
     assert!(wrong.ask("GET k").starts_with("-NOAUTH"));
+}
+
+#[test]
+fn removed_node_serves_no_data_until_it_rejoins() {
+    let cluster = Cluster::start(&ALL_PORTS);
+    cluster.cli(&["put", "k", SECRET]).expect(0);
+    let removed = cluster.others(cluster.leader())[0];
+    let node = &cluster.nodes[removed];
+    let mut open = Redis::connect(node);
+    wait_until("the node has the key", || open.get_stale("k") == SECRET);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(async { cluster.client_at(removed) });
+    let read = || runtime.block_on(client.get_many(ReadAt::Stale, vec!["k".into()]));
+    read().unwrap();
+
+    cluster.cli(&["leave", &cluster.id(removed)]).expect(0);
+    let web = |path| http::request(&http::address_of(node), "GET", path, "").unwrap();
+    wait_until("the node knows of its removal", || web("/key?key=k").body.contains("was removed"));
+    assert_eq!([web("/folder").status, web("/metrics").status], [503, 200]);
+    assert!(read().is_err());
+    assert_ne!(open.ask("GET k"), SECRET);
+    assert_ne!(Redis::connect(node).get_stale("k"), SECRET);
+    assert_eq!(etcd(node, "kv/range", "", &json!({ "key": "aw==", "serializable": true })), Err(503));
+    let backup = cluster.folder().join("backup").display().to_string();
+    for command in [&["get", "k", "--stale"][..], &["backup", "--stale", &backup]] {
+        let args = [&["--timeout", "1s", "--no-member-refresh"], command].concat();
+        cluster.cli_at(removed, &args).expect(69).stderr_has(&["was removed"]);
+    }
+    assert_eq!(cluster.status(removed)["role"], "removed");
+
+    cluster.cli_at(cluster.others(removed)[0], &["join", &node.address()]).expect(0);
+    wait_until("the node serves again", || Redis::connect(node).get_stale("k") == SECRET);
 }

@@ -17,7 +17,7 @@ use crate::common::{
 
 const LEAVE_HELP: &str = "\
 The command waits until the removal is committed. You can remove the leader too: it transfers leadership first.
-The removed node keeps running but no longer takes part in the cluster, so stop it afterwards.
+The removed node keeps running but serves no data, so stop it afterwards.
 `coracle join` adds it back, with the same ID if it still has its data directory and as a new node otherwise.
 
 Example:
