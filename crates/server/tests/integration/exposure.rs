@@ -36,6 +36,7 @@ const LAYOUTS: [(&str, &str, &str); 3] = [
     ("Network", NETWORK, NETWORK),
     ("Loopback, but `--http` on the network", NETWORK, LOOPBACK),
 ];
+const DENIALS: [&str; 4] = ["HTTP/1.1 401", "HTTP/1.1 403", "-NOAUTH", "etcdserver: user name is empty"];
 const PEER: &str = "/ip4/127.0.0.1/tcp/0";
 /// The value of the key `k`, and the same in Base64.
 const VALUE: (&str, &str) = ("treasure", "dHJlYXN1cmU=");
@@ -156,7 +157,7 @@ impl Client<'_> {
         config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(format!("{owner}.key")).unwrap()).unwrap()
     }
 
-    /// Returns whether the reply contains `wanted`. If not, the node must have denied access.
+    /// Returns whether the reply contains `wanted` or a denial, and panics if it contains neither.
     fn receives(&self, port: u16, request: &str, wanted: &str) -> bool {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -174,11 +175,12 @@ impl Client<'_> {
             if line.contains(wanted) {
                 return true;
             }
+            if DENIALS.iter().any(|denial| line.contains(denial)) {
+                return false;
+            }
             reply += &line;
         }
-        let denials = ["HTTP/1.1 401", "HTTP/1.1 403", "-NOAUTH", "etcdserver: user name is empty"];
-        assert!(denials.iter().any(|denial| reply.contains(denial)), "{request}: {reply}");
-        false
+        panic!("{request}: {reply}");
     }
 
     fn http(&self, port: u16, request: &str, body: &str, wanted: &str) -> bool {
@@ -191,7 +193,7 @@ impl Client<'_> {
 
     fn redis(&self, port: u16, command: &str, wanted: &str) -> bool {
         let login = self.token.map(|token| format!("AUTH {token}\r\n")).unwrap_or_default();
-        self.receives(port, &format!("{login}{command}\r\nQUIT\r\n"), wanted)
+        self.receives(port, &format!("{login}{command}\r\n"), wanted)
     }
 
     /// Returns whether the client can use each of the [`SERVICES`].
