@@ -10,6 +10,7 @@ use crate::{
     connection::{
         Endpoint,
         cluster_pin::ClusterPin,
+        connector::Origin,
         failure::{Failure, is_denied, read_error},
         normalize,
     },
@@ -98,7 +99,7 @@ impl Client {
         let cluster = ClusterPin::new(options.message_bytes_max, authorization);
         let mut all: Vec<Arc<Endpoint>> = Vec::new();
         for address in endpoints {
-            let endpoint = Endpoint::new(address.as_ref(), &options, &cluster)?;
+            let endpoint = Endpoint::new(address.as_ref(), Origin::Configured, &options, &cluster)?;
             if all.iter().all(|known| known.address != endpoint.address) {
                 all.push(Arc::new(endpoint));
             }
@@ -134,7 +135,9 @@ impl Client {
         let known = self.inner.known().into_iter().find(|known| known.address == address);
         match known {
             Some(known) => Ok(known),
-            None => Endpoint::new(&address, &self.inner.options, &self.inner.cluster).map(Arc::new).map_err(invalid),
+            None => Endpoint::new(&address, Origin::Advertised, &self.inner.options, &self.inner.cluster)
+                .map(Arc::new)
+                .map_err(invalid),
         }
     }
 

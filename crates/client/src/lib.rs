@@ -58,7 +58,10 @@ use coracle_proto::codec;
 
 pub use admin::{Backup, ClusterError};
 pub use client::{Client, NodeView};
-pub use connection::cluster_pin::{ANSWER_BYTES_HEADER, CLUSTER_ID_HEADER};
+pub use connection::{
+    cluster_pin::{ANSWER_BYTES_HEADER, CLUSTER_ID_HEADER},
+    connector::PROBE_HEADER,
+};
 pub use credentials::Credentials;
 pub use error::ConnectError;
 pub use options::ClientOptions;

@@ -30,6 +30,9 @@ pub struct ClientOptions {
     /// Default 2 s. With `None`, the client uses only the given endpoints and the leaders that they report.
     pub member_refresh: Option<Duration>,
     /// Credentials to authenticate with. Default: none.
+    ///
+    /// Without TLS, they cross the network in plaintext. The client then precedes each connection with an anonymous
+    /// request, and sends them neither to a port that requires TLS nor to a node in another cluster.
     pub credentials: Option<Credentials>,
     /// TLS configuration. Default: plaintext.
     #[cfg(feature = "tls")]

@@ -17,6 +17,7 @@ use crate::{
     Client, Refusal, RefusalKind,
     connection::{
         Endpoint,
+        connector::Origin,
         failure::{Failure, RequestKind, RpcResult},
     },
     pb,
@@ -190,7 +191,8 @@ impl Client {
             return Err(Refusal::new(RefusalKind::NotMember, format!("{name} is not a member")).into());
         };
         let unreachable = |why: String| ClusterError::from(Refusal::new(RefusalKind::Unreachable, why));
-        let endpoint = Endpoint::new(&member.client_address, &self.inner.options, &self.inner.cluster);
+        let endpoint =
+            Endpoint::new(&member.client_address, Origin::Advertised, &self.inner.options, &self.inner.cluster);
         let endpoint = endpoint.map_err(|error| unreachable(format!("{name} has no valid client address: {error}")))?;
         let endpoint = Arc::new(endpoint);
         if self.has_id(&endpoint, node_id).await {

@@ -14,9 +14,21 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Call`], as for a read. Managing other users requires the admin role.
     pub async fn users(&self) -> Result<Vec<pb::User>, ClusterError> {
-        let listed = self.operate(RequestKind::Read, Target::Leader, |node| async move {
-            node.users().list(pb::ListUsersRequest {}).await
-        });
+        self.users_at(Target::Leader).await
+    }
+
+    /// Like [`Client::users`], but through the node at `endpoint`, so it works with credentials that only that node
+    /// accepts.
+    ///
+    /// # Errors
+    /// As for [`Client::users`].
+    pub async fn users_through(&self, endpoint: &str) -> Result<Vec<pb::User>, ClusterError> {
+        self.users_at(Target::Node(self.endpoint(endpoint).map_err(read_error)?)).await
+    }
+
+    async fn users_at(&self, target: Target) -> Result<Vec<pb::User>, ClusterError> {
+        let listed = self
+            .operate(RequestKind::Read, target, |node| async move { node.users().list(pb::ListUsersRequest {}).await });
         Ok(listed.await?.users)
     }
 

@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
@@ -30,6 +31,8 @@ const AUTHORIZATION_HEADER: &str = "authorization";
 pub(crate) struct ClusterPin {
     /// The first discovery sets the ID, and it never changes afterwards.
     id: Arc<OnceLock<(u64, MetadataValue<Ascii>)>>,
+    /// The cluster that a configured endpoint has last reported. Status requests alone do not set `id`.
+    reported: Arc<Mutex<Option<u64>>>,
     answer_bytes_max: Option<MetadataValue<Ascii>>,
     authorization: Option<MetadataValue<Ascii>>,
 }
@@ -37,7 +40,32 @@ pub(crate) struct ClusterPin {
 impl ClusterPin {
     /// Creates the metadata for a client that does not know its cluster yet.
     pub(crate) fn new(answer_bytes_max: usize, authorization: Option<MetadataValue<Ascii>>) -> ClusterPin {
-        ClusterPin { id: Arc::default(), answer_bytes_max: Some(answer_bytes_max.into()), authorization }
+        ClusterPin { answer_bytes_max: Some(answer_bytes_max.into()), authorization, ..ClusterPin::default() }
+    }
+
+    /// Returns metadata without credentials, for a request to the cluster `id`.
+    pub(super) fn anonymous(&self, id: Option<u64>) -> ClusterPin {
+        let anonymous = ClusterPin { answer_bytes_max: self.answer_bytes_max.clone(), ..ClusterPin::default() };
+        if let Some(id) = id {
+            anonymous.set(id);
+        }
+        anonymous
+    }
+
+    pub(super) fn has_credentials(&self) -> bool {
+        self.authorization.is_some()
+    }
+
+    pub(super) fn id(&self) -> Option<u64> {
+        self.id.get().map(|(id, _)| *id)
+    }
+
+    pub(super) fn reported(&self) -> Option<u64> {
+        *self.reported.lock()
+    }
+
+    pub(super) fn report(&self, id: u64) {
+        *self.reported.lock() = Some(id);
     }
 
     pub(crate) fn is_set(&self) -> bool {

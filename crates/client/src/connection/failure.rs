@@ -5,6 +5,7 @@ use std::error::Error as _;
 use coracle_kv::Error;
 use tonic::{Code, Status};
 
+use super::connector::failed_probe;
 use crate::status;
 
 pub(crate) type RpcResult<T> = std::result::Result<T, Status>;
@@ -57,6 +58,12 @@ impl From<Error> for Failure {
 
 impl Failure {
     pub(crate) fn from_status(status: &Status) -> Failure {
+        if let Some(probe) = failed_probe(status) {
+            return match Failure::from_status(probe) {
+                Failure::NoResponse(reason) => Failure::NotSent(reason),
+                failure => failure,
+            };
+        }
         if let Some(error) = status::to_error(status) {
             return Failure::Error(error);
         }
@@ -139,6 +146,7 @@ const NOT_GRPC: &str = "the server does not speak gRPC; check that this is a Cor
 /// Returns the reason if the endpoint is not a node's client address, or the client rejects the node's certificate.
 /// Every other request to this endpoint would fail too.
 pub(crate) fn misconfiguration(status: &Status) -> Option<String> {
+    let status = failed_probe(status).unwrap_or(status);
     #[cfg(feature = "tls")]
     {
         let mut source = status.source();

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_pin;
 mod compat;
+pub(crate) mod connector;
 mod contact;
 pub(crate) mod failure;
 mod pipeline;
@@ -25,6 +26,7 @@ use tonic::{Status, service::interceptor::InterceptedService, transport::Channel
 use self::{
     cluster_pin::ClusterPin,
     compat::Rejection,
+    connector::{Connector, Origin},
     contact::Contact,
     failure::{AttemptResult, Failure, RpcResult, is_unsupported},
     pipeline::{ANSWERS_BYTES_MAX, Pipeline},
@@ -59,6 +61,7 @@ pub(crate) struct Endpoint {
     /// The node ID that was last reported at this address, or 0.
     pub(crate) node_id: AtomicU64,
     pub(crate) contact: Contact,
+    pub(crate) connector: Connector,
     channel: ClusterChannel,
     pipeline: Pipeline<KeyValueStoreClient<ClusterChannel>>,
     #[cfg(feature = "typed")]
@@ -90,7 +93,12 @@ macro_rules! stubs {
 
 impl Endpoint {
     /// Returns an endpoint that is not connected yet. Must be called within a tokio runtime.
-    pub(crate) fn new(address: &str, options: &ClientOptions, cluster: &ClusterPin) -> Result<Endpoint, ConnectError> {
+    pub(crate) fn new(
+        address: &str,
+        origin: Origin,
+        options: &ClientOptions,
+        cluster: &ClusterPin,
+    ) -> Result<Endpoint, ConnectError> {
         let address = normalize(address)?;
         let endpoint = address_endpoint(&address, options)?
             .connect_timeout(options.connect)
@@ -100,10 +108,11 @@ impl Endpoint {
             .tcp_nodelay(true);
         let max = options.message_bytes_max;
         let answers_max = max.max(ANSWERS_BYTES_MAX);
-        let channel = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
+        let connector = Connector::new(endpoint, origin, options, cluster);
+        let channel = connector.channel();
         let calls = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(answers_max);
         // Watches get their own connection, so that a burst of changes does not delay other calls.
-        let watches = KeyValueStoreClient::new(InterceptedService::new(endpoint.connect_lazy(), cluster.clone()));
+        let watches = KeyValueStoreClient::new(connector.channel());
         let rejection = Rejection::default();
         Ok(Endpoint {
             address,
@@ -119,7 +128,8 @@ impl Endpoint {
             channel,
             shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max), rejection.clone()),
             rejection,
-            watches: WatchConnections::new(endpoint, cluster.clone(), answers_max),
+            watches: WatchConnections::new(connector.clone(), answers_max),
+            connector,
             message_bytes_max: max,
         })
     }
@@ -240,6 +250,9 @@ pub fn address_endpoint(address: &str, options: &ClientOptions) -> Result<tonic:
 /// Converts an address or URL to the form `host:port`.
 pub(crate) fn normalize(address: &str) -> Result<String, ConnectError> {
     let invalid = |reason: &str| Err(ConnectError::address(address, reason.to_owned()));
+    if address.contains('@') {
+        return Err(ConnectError::address("…", "an endpoint cannot contain credentials".to_owned()));
+    }
     let trimmed = address.trim();
     let rest = match trimmed.split_once("://") {
         None => trimmed,
@@ -247,7 +260,7 @@ pub(crate) fn normalize(address: &str) -> Result<String, ConnectError> {
         Some((scheme, _)) => return invalid(&format!("unsupported scheme \"{scheme}\"")),
     };
     let Some((host, port)) = rest.rsplit_once(':') else { return invalid("missing port") };
-    if host.is_empty() || host.contains(['/', '@', ' ']) {
+    if host.is_empty() || host.contains(['/', ' ']) {
         return invalid(&format!("invalid host \"{host}\""));
     }
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
@@ -269,6 +282,13 @@ mod tests {
             assert_eq!(normalize(text).unwrap(), "h.example:9590");
         }
         assert_eq!(normalize("[::1]:9590").unwrap(), "[::1]:9590");
+    }
+
+    #[test]
+    fn error_does_not_quote_a_password() {
+        for text in ["ada:secret@h:9590", "http://ada:secret@h", "redis://:secret@h:1"] {
+            assert!(!normalize(text).unwrap_err().to_string().contains("secret"));
+        }
     }
 
     #[test]

@@ -11,12 +11,11 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio_stream::Stream;
-use tonic::{Streaming, service::interceptor::InterceptedService, transport::Endpoint};
+use tonic::Streaming;
 
 use super::{
-    ClusterChannel,
-    cluster_pin::ClusterPin,
-    compat,
+    ClusterChannel, compat,
+    connector::Connector,
     failure::{RpcResult, is_unsupported},
 };
 use crate::pb::{self, key_value_store_client::KeyValueStoreClient};
@@ -29,8 +28,7 @@ const WINDOW_BYTES: u32 = 256 << 10;
 
 /// Connections to one node. Each connects on its first watch, and reconnects after a failure.
 pub(crate) struct WatchConnections {
-    endpoint: Endpoint,
-    cluster: ClusterPin,
+    connector: Connector,
     message_bytes_max: usize,
     connections: Mutex<Vec<WatchConnection>>,
 }
@@ -48,11 +46,12 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchConnections {
-    pub(crate) fn new(endpoint: Endpoint, cluster: ClusterPin, message_bytes_max: usize) -> WatchConnections {
-        let endpoint = endpoint
+    pub(crate) fn new(mut connector: Connector, message_bytes_max: usize) -> WatchConnections {
+        connector.endpoint = connector
+            .endpoint
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES * WATCHES_MAX);
-        WatchConnections { endpoint, cluster, message_bytes_max, connections: Mutex::default() }
+        WatchConnections { connector, message_bytes_max, connections: Mutex::default() }
     }
 
     /// Opens a watch. Must be called within a tokio runtime.
@@ -73,8 +72,7 @@ impl WatchConnections {
         if let Some(connection) = connections.iter().find(has_room) {
             return connection.clone();
         }
-        let channel = InterceptedService::new(self.endpoint.connect_lazy(), self.cluster.clone());
-        let connection = WatchConnection { channel, place: Arc::new(()) };
+        let connection = WatchConnection { channel: self.connector.channel(), place: Arc::new(()) };
         connections.push(connection.clone());
         connection
     }
@@ -89,12 +87,19 @@ impl WatchStream {
 
 #[cfg(test)]
 mod tests {
+    use tonic::transport::Endpoint;
+
     use super::*;
+    use crate::{
+        ClientOptions,
+        connection::{cluster_pin::ClusterPin, connector::Origin},
+    };
 
     #[tokio::test]
     async fn full_connection_is_followed_by_another_until_it_has_room_again() {
         let endpoint = Endpoint::from_static("http://127.0.0.1:1");
-        let watches = WatchConnections::new(endpoint, ClusterPin::default(), 1000);
+        let connector = Connector::new(endpoint, Origin::Configured, &ClientOptions::default(), &ClusterPin::default());
+        let watches = WatchConnections::new(connector, 1000);
         let mut places: Vec<_> = (0..WATCHES_MAX).map(|_| watches.choose().place).collect();
         let count = || watches.connections.lock().len();
         assert_eq!(count(), 1);

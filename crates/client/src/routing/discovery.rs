@@ -18,6 +18,7 @@ use crate::{
     ConnectError,
     connection::{
         Endpoint,
+        connector::Origin,
         failure::{Failure, RpcResult, is_denied, misconfiguration},
     },
     pb::{Role, StatusRequest, StatusResponse},
@@ -155,7 +156,7 @@ impl Inner {
         {
             return;
         }
-        let Ok(endpoint) = Endpoint::new(address, &self.options, &self.cluster) else { return };
+        let Ok(endpoint) = Endpoint::new(address, Origin::Advertised, &self.options, &self.cluster) else { return };
         let Ok(node) = node_status(Arc::new(endpoint), self.options.status).await else { return };
         if node.is_leader() && node.status.cluster_id.is_some() && node.status.cluster_id == hint.status.cluster_id {
             self.set_leader(&node.endpoint);
@@ -257,5 +258,6 @@ pub(crate) async fn status(endpoint: &Endpoint, timeout: Duration) -> RpcResult<
     endpoint.contact.note_status(&response);
     let status = response?;
     endpoint.node_id.store(status.node_id, Ordering::Relaxed);
+    endpoint.connector.note_cluster(status.cluster_id);
     Ok(status)
 }

@@ -77,11 +77,16 @@ mod tests {
     use coracle_kv::Error;
 
     use super::*;
-    use crate::{ClientOptions, connection::cluster_pin::ClusterPin};
+    use crate::{
+        ClientOptions,
+        connection::{cluster_pin::ClusterPin, connector::Origin},
+    };
 
     fn endpoint(port: u16) -> Arc<Endpoint> {
         let address = format!("127.0.0.1:{port}");
-        Arc::new(Endpoint::new(&address, &ClientOptions::default(), &ClusterPin::default()).unwrap())
+        Arc::new(
+            Endpoint::new(&address, Origin::Configured, &ClientOptions::default(), &ClusterPin::default()).unwrap(),
+        )
     }
 
     #[tokio::test]

@@ -24,7 +24,7 @@ use super::{
     discovery::{self, DISCOVERED_MAX, NodeStatus},
 };
 use crate::{
-    connection::{Endpoint, failure::Failure, normalize},
+    connection::{Endpoint, connector::Origin, failure::Failure, normalize},
     pb::{Role, StatusResponse},
 };
 
@@ -121,7 +121,8 @@ impl Inner {
         let list = self.members.list.lock().clone();
         let room = (self.given.len() + DISCOVERED_MAX).saturating_sub(known.len());
         let new = list.iter().filter(|(_, address)| known.iter().all(|known| known.address != *address));
-        let endpoints = new.filter_map(|(_, address)| Endpoint::new(address, &self.options, &self.cluster).ok());
+        let endpoints = new
+            .filter_map(|(_, address)| Endpoint::new(address, Origin::Advertised, &self.options, &self.cluster).ok());
         endpoints.take(room).map(Arc::new).collect()
     }
 

@@ -31,7 +31,7 @@ use super::{
     health::HealthService,
     quota::Activity,
     routes::{Route, method_of},
-    service::unknown_path,
+    service::{PROBE, unknown_path},
     spool::RequestBody,
 };
 use crate::listener::{Peer, PortSecurity};
@@ -61,6 +61,11 @@ pub(crate) async fn reject_requests(
         let bootstrap = bootstrap.clone();
         let health = health.clone();
         service_fn(move |mut request: http::Request<RequestBody>| -> BoxFuture<'static, HttpResult> {
+            if request.headers().contains_key(&PROBE)
+                && let Err(error) = peer.check_tls()
+            {
+                return Box::pin(async move { Ok(status::from_error(&error).into_http()) });
+            }
             let rejection = match request.uri().path() {
                 path if method_of(bootstrap_server::SERVICE_NAME, path).is_some() => match peer.check_trusted() {
                     Ok(()) => return Box::pin(in_time(bootstrap.clone().call(request))),

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle::{
-    client::{CLUSTER_ID_HEADER, status},
+    client::{CLUSTER_ID_HEADER, PROBE_HEADER, status},
     level::Error,
 };
 use futures_util::future::BoxFuture;
@@ -130,7 +130,8 @@ pub(crate) async fn serve(
     let new_service = |activity, peer: Peer| Connection {
         #[cfg(feature = "etcd")]
         etcd: etcd.clone().map(|etcd| Arc::new(EtcdClient::new(etcd, peer.clone()))),
-        gate: Arc::new(Gate::new(Arc::clone(&api), peer)),
+        gate: Arc::new(Gate::new(Arc::clone(&api), peer.clone())),
+        peer,
         activity,
         _count: api.node.count_connection(),
     };
@@ -153,6 +154,7 @@ const STATUS: &str = "/coracle.v1.Cluster/Status";
 // Parsed once rather than for each request.
 static TIMEOUT: http::HeaderName = http::HeaderName::from_static("grpc-timeout");
 static CLUSTER_ID: http::HeaderName = http::HeaderName::from_static(CLUSTER_ID_HEADER);
+pub(super) static PROBE: http::HeaderName = http::HeaderName::from_static(PROBE_HEADER);
 
 /// The state behind the services. Clients share everything except `kv` and `typed`, which check one user's roles.
 #[derive(Clone)]
@@ -171,6 +173,7 @@ pub(super) struct Api {
 /// The service that handles one connection's requests.
 struct Connection {
     gate: Arc<Gate>,
+    peer: Peer,
     #[cfg(feature = "etcd")]
     etcd: Option<Arc<EtcdClient>>,
     activity: Activity,
@@ -196,6 +199,11 @@ impl hyper::service::Service<http::Request<RequestBody>> for Connection {
         // A client that expects another cluster cannot authenticate here. This error makes it try another node.
         if let Some(rejection) = self.gate.open.check_cluster(&request) {
             return Box::pin(ready(Ok(rejection.into_http())));
+        }
+        // A probe is not a failed login, so it must not reach the audit log.
+        if request.headers().contains_key(&PROBE) {
+            let error = self.peer.check_tls().err().unwrap_or(Error::Unauthenticated("send credentials".to_owned()));
+            return Box::pin(ready(Ok(status::from_error(&error).into_http())));
         }
         let claim = Claim::take_from(&mut request);
         if let Some(api) = self.gate.known(&claim) {
