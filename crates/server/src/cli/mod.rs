@@ -15,7 +15,9 @@ mod values;
 use std::{env, ffi::OsString};
 
 use clap::{
-    ArgMatches, CommandFactory, Error, FromArgMatches, Parser, Subcommand, error::ErrorKind, parser::ValueSource,
+    ArgMatches, CommandFactory, Error, FromArgMatches, Parser, Subcommand,
+    error::{ContextKind, ErrorKind},
+    parser::ValueSource,
 };
 
 pub(crate) use self::run::run;
@@ -67,6 +69,19 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
+/// Replaces an error about `CORACLE_ENDPOINTS` with one that does not quote it. The variable may hold a URL with a
+/// password, and splitting it at commas can leave a part that no longer looks like one.
+fn hide_endpoints_variable(error: Error, args: &[OsString]) -> Error {
+    let is_option = |text: &str| text.starts_with("--endpoints");
+    let is_blamed = error.get(ContextKind::InvalidArg).is_some_and(|arg| is_option(&arg.to_string()));
+    if !is_blamed || args.iter().any(|arg| is_option(&arg.to_string_lossy())) {
+        return error;
+    }
+    let name = crate::common::connect::ENDPOINTS_VARIABLE;
+    let expected = "HOST:PORT,… without credentials, such as 127.0.0.1:9590";
+    Error::raw(error.kind(), format!("invalid value in {name}: expected {expected}\n"))
+}
+
 impl Cli {
     /// Parses this process's command line. `coracle serve` also takes options from the environment and a config file.
     pub(crate) fn from_env() -> Result<Cli, Error> {
@@ -75,7 +90,9 @@ impl Cli {
     }
 
     pub(crate) fn read(args: &[OsString], variables: Variables<'_>) -> Result<Cli, Error> {
-        let parse = |args: &[OsString]| values::parse(args).and_then(|matches| Cli::from_matches(&matches));
+        let parse = |args: &[OsString]| {
+            Cli::from_matches(&values::parse(args).map_err(|error| hide_endpoints_variable(error, args))?)
+        };
         let Some(serve_at) = values::command_at(args).filter(|at| args[*at] == "serve") else {
             return parse(args).map_err(|error| habits::explain(sources::hide_login(error, args), args));
         };

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IsTerminal},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -24,6 +24,9 @@ use super::{
     input, out, parse,
 };
 
+pub(crate) const ENDPOINTS_VARIABLE: &str = "CORACLE_ENDPOINTS";
+const CREDENTIALS_VARIABLE: &str = "CORACLE_CREDENTIALS";
+
 /// Options for the connection to a cluster.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Client options (all commands except serve)")]
@@ -32,7 +35,8 @@ pub(crate) struct ClusterArgs {
     #[arg(
         long,
         global = true,
-        env = "CORACLE_ENDPOINTS",
+        env = ENDPOINTS_VARIABLE,
+        hide_env_values = true,
         value_name = "HOST:PORT,…",
         value_delimiter = ',',
         value_parser = parse::endpoint_or_url,
@@ -43,7 +47,7 @@ pub(crate) struct ClusterArgs {
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse::duration)]
     timeout: Option<Duration>,
     /// File containing a token or USER:PASSWORD
-    #[arg(long, global = true, env = "CORACLE_CREDENTIALS", value_name = "FILE")]
+    #[arg(long, global = true, env = CREDENTIALS_VARIABLE, hide_env_values = true, value_name = "FILE")]
     credentials: Option<PathBuf>,
     /// Don't discover new members or probe their advertised addresses
     #[arg(long, global = true, env = "CORACLE_NO_MEMBER_REFRESH", value_parser = FalseyValueParser::new())]
@@ -86,6 +90,15 @@ impl ClusterArgs {
     pub(crate) fn credentials(&self) -> Outcome<Option<Credentials>> {
         let Some(file) = &self.credentials else { return Ok(None) };
         let text = input::line(file).map_err(|failure| {
+            let failure = match file.metadata() {
+                // The name may be the secret itself.
+                Err(error) if file != Path::new("-") => {
+                    let is_variable = std::env::var_os(CREDENTIALS_VARIABLE).is_some_and(|value| value == **file);
+                    let source = if is_variable { CREDENTIALS_VARIABLE } else { "--credentials" };
+                    Failure::io(format_args!("could not open the file in {source}"), &error)
+                }
+                _ => failure,
+            };
             failure.hint("--credentials takes a file containing a token or USER:PASSWORD. If all credentials are lost, see `coracle user recover --help`.")
         })?;
         Ok(Some(match text.split_once(':') {

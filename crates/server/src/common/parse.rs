@@ -240,6 +240,9 @@ fn socket_or_ip(text: &str, port: u16) -> Result<SocketAddr, String> {
 /// Parses a `HOST:PORT` to connect to.
 pub(crate) fn endpoint(text: &str) -> Result<String, String> {
     let wrong = |reason: &str| format!("{reason}; expected HOST:PORT, such as 127.0.0.1:9590");
+    if text.contains('@') {
+        return Err(wrong("an address cannot contain credentials"));
+    }
     let (host, port) = text.rsplit_once(':').ok_or_else(|| wrong("missing port"))?;
     if host.is_empty() {
         return Err(wrong("missing host"));
