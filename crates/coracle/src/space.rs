@@ -18,8 +18,8 @@ use coracle_level::{
 };
 use coracle_node::{DiskReserve, RequestError, StartOptions};
 use coracle_storage::{
-    Store, files,
-    internal::{DiskMeasurement, DiskPolicy, DiskRoom, DisposableState},
+    StorageError, Store, files,
+    internal::{DiskMeasurement, DiskPolicy, DiskRoom, DisposableState, STORAGE_FAILED, panics},
 };
 use coracle_typed::wire::Command;
 use parking_lot::Mutex;
@@ -186,8 +186,14 @@ impl Space {
     fn defragment(&self) -> Result<u64> {
         if self.size.is_some() {
             let kv = self.store.upgrade().ok_or(Error::Closed)?.kv(self.group);
-            kv.and_then(|kv| kv.defragment())
-                .map_err(|error| Error::Unavailable(format!("cannot defragment: {error}")))?;
+            kv.and_then(|kv| panics::redact(|| kv.defragment())).map_err(|error| {
+                tracing::error!(%error, "cannot defragment");
+                let cause = match error {
+                    StorageError::Full { .. } => error.to_string(),
+                    _ => STORAGE_FAILED.to_owned(),
+                };
+                Error::Unavailable(format!("cannot defragment: {cause}"))
+            })?;
         }
         thread::sleep(SETTLE_TIME);
         Ok(self.directory_bytes())

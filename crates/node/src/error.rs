@@ -211,3 +211,17 @@ pub enum StopReason {
     #[error("{0}")]
     Application(String),
 }
+
+impl StopReason {
+    /// Returns the kind of reason, for readers other than the operator. The full text quotes the storage engine or the
+    /// state machine.
+    pub fn summary(&self) -> &'static str {
+        match self {
+            StopReason::Shutdown => "the node was shut down",
+            StopReason::Storage(_) => coracle_storage::internal::STORAGE_FAILED,
+            StopReason::Damaged(_) => "damaged data; see the node's log",
+            StopReason::Internal(_) => "internal error; see the node's log",
+            StopReason::Application(_) => "the state machine failed; see the node's log",
+        }
+    }
+}

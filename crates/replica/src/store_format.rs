@@ -32,7 +32,9 @@ impl StoreFormat {
                 Ok(())
             }
             // No data of the later format was written yet, so the write may wait for space like any other.
-            Err(error) if is_no_space(&error) => Err(StorageError::Full { place: error.to_string(), needed: 4096 }),
+            Err(error) if is_no_space(&error) => {
+                Err(StorageError::Full { place: "the identity file".into(), needed: 4096 })
+            }
             Err(error) => Err(error),
         }
     }

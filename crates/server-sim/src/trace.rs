@@ -77,6 +77,8 @@ impl io::Write for Log {
 /// Adds the nodes' logs to the trace, and makes any panic a violation.
 pub(crate) fn start() {
     tracing_subscriber::fmt().with_writer(|| Log).with_timer(Place).with_ansi(false).with_target(false).init();
+    // Otherwise, the library would wrap this hook and keep storage panics from it.
+    coracle::storage::internal::panics::install_hook();
     panic::set_hook(Box::new(|panic| {
         if !os::is_simulated() {
             eprintln!("{VIOLATION}the simulator has {panic}");

@@ -181,7 +181,7 @@ impl ValueLog {
 
     /// Reads and verifies a key's value. The caller must hold the segment.
     pub(crate) fn read(&self, key: &[u8], pointer: Pointer, value: &mut Vec<u8>) -> Result<()> {
-        let damaged = |what: &str| self.damaged(pointer.segment, format!("{what} of key {}", key.escape_ascii()));
+        let damaged = |what: &str| self.damaged(pointer.segment, format!("{what} at offset {}", pointer.offset));
         let segment = self.open.read().get(&pointer.segment).and_then(Weak::upgrade);
         let segment = segment.filter(|segment| pointer.offset.saturating_add(pointer.len.into()) <= segment.len());
         let segment = segment.ok_or_else(|| damaged("missing value"))?;

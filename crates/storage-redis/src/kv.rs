@@ -120,7 +120,7 @@ impl RedisKv {
     /// Returns the error for a key that exists in only the sorted set or only the hash, because something else deleted
     /// it from the other.
     fn inconsistent(&self, key: &[u8], problem: &str) -> StorageError {
-        StorageError::damaged(&self.server.place, format!("key \"{}\" {problem}", key.escape_ascii()))
+        StorageError::damaged(&self.server.place, format!("a {}-byte key {problem}", key.len()))
     }
 
     /// Returns the suffixes of those structures (sorted set, hash) that exist under `prefix`.

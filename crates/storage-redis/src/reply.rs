@@ -13,7 +13,7 @@ pub(crate) struct ScriptReply {
 
 /// Parses a script reply. `Err` describes a value that no script returns.
 pub(crate) fn parse(value: Value) -> Result<ScriptReply, String> {
-    let Value::Array(mut values) = value else { return Err(to_text(&value)) };
+    let Value::Array(mut values) = value else { return Err("a single value, expected a list".into()) };
     if values.is_empty() {
         return Err("an empty list".into());
     }
@@ -41,14 +41,13 @@ pub(crate) fn bytes(value: Value) -> Result<Option<Bytes>, String> {
     match value {
         Value::BulkString(bytes) => Ok(Some(bytes.into())),
         Value::Nil => Ok(None),
-        other => Err(to_text(&other)),
+        _ => Err("expected a string".into()),
     }
 }
 
 /// Parses a decimal number.
 pub(crate) fn number(value: &Value) -> Result<u64, String> {
-    let text = to_text(value);
-    text.parse().map_err(|_| format!("\"{text}\", expected a number"))
+    to_text(value).parse().map_err(|_| "expected a number".into())
 }
 
 /// Parses alternating names and values, as `HGETALL` returns them.
@@ -79,7 +78,8 @@ mod tests {
     #[test]
     fn unexpected_reply_types_are_rejected() {
         assert_eq!(number(&string("17")), Ok(17));
-        assert!(number(&string("x")).unwrap_err().contains("\"x\""));
+        assert_eq!(number(&string("secret")), Err("expected a number".into()));
+        assert!(!parse(string("secret")).unwrap_err().contains("secret"));
         assert!(bytes(Value::Int(1)).is_err());
         assert!(pairs(&[string("a")]).is_err());
         assert_eq!(pairs(&[string("a"), string("1")]), Ok(vec![("a".into(), "1".into())]));

@@ -360,7 +360,8 @@ impl Server {
                 &self.place,
                 format!("field {} of {} is \"{}\", expected \"{}\"", text(1), text(0), text(2), text(3)),
             ),
-            status => self.malformed(&format!("unexpected status \"{status}\"")),
+            // In place of a status, a mismatched reply may contain a key or a value.
+            _ => self.malformed("unexpected status"),
         }))
     }
 

@@ -3,7 +3,6 @@
 use std::{
     fs::{self, File},
     io,
-    panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
@@ -12,6 +11,7 @@ use std::{
 use coracle_storage::{
     Result, StorageError,
     files::{self, Directory},
+    internal::panics,
 };
 use parking_lot::Mutex;
 
@@ -219,23 +219,17 @@ enum Access {
 
 /// Runs a sled operation and converts its errors, including the panics with which sled reports damaged data.
 fn catch_panic<T>(place: &str, access: Access, operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T> {
-    match catch_unwind(AssertUnwindSafe(call)) {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(sled::Error::Io(error))) if access == Access::Read && files::is_unreadable(&error) => {
-            Err(StorageError::damaged(place, format!("sled cannot read its file ({operation}): {error}")))
+    let panicked = || StorageError::damaged(place, format!("sled panicked ({operation})"));
+    panics::catch(call).ok_or_else(panicked)?.map_err(|error| match error {
+        sled::Error::Io(error) if access == Access::Read && files::is_unreadable(&error) => {
+            StorageError::damaged(place, format!("sled cannot read its file ({operation}): {error}"))
         }
-        Ok(Err(sled::Error::Io(error))) => Err(StorageError::io(format!("{operation} in {place}"), error)),
+        sled::Error::Io(error) => StorageError::io(format!("{operation} in {place}"), error),
         // sled also returns `Unsupported` if its own configuration file is damaged.
-        Ok(Err(error @ (sled::Error::Corruption { .. } | sled::Error::Unsupported(_)))) => {
-            Err(StorageError::damaged(place, error.to_string()))
-        }
-        Ok(Err(error)) => Err(StorageError::io(format!("{operation} in {place}"), io::Error::other(error))),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            Err(StorageError::damaged(place, format!("sled panicked ({operation}): {text}")))
-        }
-    }
+        sled::Error::Corruption { .. } | sled::Error::Unsupported(_) => StorageError::damaged(place, error.to_string()),
+        // The text of a bug report can contain pages.
+        _ => StorageError::io(format!("{operation} in {place}"), io::Error::other("internal error in sled")),
+    })
 }
 
 #[cfg(test)]
@@ -274,6 +268,16 @@ pub(crate) mod tests {
             syncs.store(0, Ordering::Relaxed);
             FaultyEngine { engine: Arc::new(engine), fails, syncs, _dir: dir }
         }
+    }
+
+    #[test]
+    fn panic_is_reported_as_damage_without_its_message() {
+        let engine = FaultyEngine::new();
+        let tree = engine.engine.tree("t").unwrap();
+        tree.insert("key", "secret").unwrap();
+        let dump = |value: Option<&[u8]>| -> Option<Vec<u8>> { panic!("{}", value.unwrap().escape_ascii()) };
+        let error = engine.engine.run("update", || tree.update_and_fetch("key", dump)).unwrap_err();
+        assert!(error.is_damage() && error.to_string().ends_with("sled panicked (update)"), "{error}");
     }
 
     /// Writes before a kill may be only in the page cache. Opening the store must sync them before they are read.

@@ -25,9 +25,6 @@ use crate::{engine::Engine, store_identity::SledIdentity};
 /// Maximum number of rows that are deleted or replaced in one batch.
 const SLICE_ROWS: usize = 1000;
 
-/// Maximum number of key bytes in an error.
-const SHOWN_KEY_BYTES: usize = 256;
-
 /// Name prefix for key-value trees, followed by the group number.
 const TREE: &str = "kv/";
 
@@ -115,8 +112,7 @@ impl SledKv {
     }
 
     fn damaged(&self, key: &[u8], what: String) -> StorageError {
-        let shown = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
-        StorageError::damaged(&*self.place, format!("the value of key {shown}: {what}"))
+        StorageError::damaged(&*self.place, format!("the value of a {}-byte key: {what}", key.len()))
     }
 
     /// Checks the sizes of new rows, and marks the store before its first oversized one.

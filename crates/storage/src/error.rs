@@ -8,6 +8,8 @@ use crate::lock_file;
 pub type Result<T> = std::result::Result<T, StorageError>;
 
 /// Error returned by storage operations.
+///
+/// Its text is logged, so it must not contain keys, values or credentials. Clients never receive it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {

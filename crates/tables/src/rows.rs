@@ -35,9 +35,10 @@ pub fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Result<&'a 
     }
 }
 
+/// Returns the error for an invalid row. It names only the row's kind, because the rest may be a user's key.
 pub fn damaged(row: &[u8], what: &str) -> StorageError {
-    let shown = &row[..row.len().min(64)];
-    StorageError::damaged(format!("the row \"{}\"", shown.escape_ascii()), what)
+    let kind = &row[..row.len().min(1)];
+    StorageError::damaged(format!("a row of kind \"{}\"", kind.escape_ascii()), what)
 }
 
 /// Row kind for sessions.

@@ -7,7 +7,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
-use coracle_storage::{KvStore, Queried, QueryJob, Result, internal::simulator::limit};
+use coracle_storage::{
+    KvStore, Queried, QueryJob, Result,
+    internal::{panics, simulator::limit},
+};
 
 use super::{
     LevelMachine,
@@ -204,7 +207,7 @@ impl LongRead {
 impl QueryJob for LongRead {
     fn step(&mut self) -> Result<Option<Bytes>> {
         probes::LONG_READ_STEP.widen();
-        let answer = self.run(&*self.kv.clone(), limit(LATER_STEP, SMALL_STEP));
+        let answer = panics::redact(|| self.run(&*self.kv.clone(), limit(LATER_STEP, SMALL_STEP)));
         if !probes::READ_STATE_REPLACED.finds(!self.pin.as_ref().is_some_and(SnapshotPin::is_valid)) {
             return answer;
         }

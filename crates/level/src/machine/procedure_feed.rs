@@ -14,7 +14,10 @@ use coracle_core::{
     ClusterFormat::{V0_1_2, V0_1_3, V0_1_4, V0_2_0},
     LogTime, WallTime,
 };
-use coracle_storage::{KvStore, ScanRange, StorageError};
+use coracle_storage::{
+    KvStore, ScanRange, StorageError,
+    internal::{STORAGE_FAILED, panics},
+};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{sync::broadcast, time::Instant};
@@ -57,6 +60,8 @@ pub struct ProcedureFeed {
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
     totals: Mutex<Totals>,
+    /// The last storage error that was logged.
+    last_failure: Mutex<Option<String>>,
     /// Allocated by the first subscriber.
     notices: OnceLock<broadcast::Sender<Arc<[Notice]>>>,
 }
@@ -102,13 +107,23 @@ impl ProcedureFeed {
         drop(totals);
         let expired_at = at.map_or(newest, |revision| self.pins.expired_at(revision.0));
         probes::PROCEDURE_READ.widen();
-        let found = read(View { kv: &*kv, pinned, expired_at, hidden: &hidden });
+        let found = panics::catch(|| read(View { kv: &*kv, pinned, expired_at, hidden: &hidden }));
+        let found = found.unwrap_or_else(|| Err(StorageError::Stopped("a read panicked".to_owned())));
         // The read may have seen a partial batch. Wait, so that the next read sees all of it.
         drop(self.pins.lock_write());
         match at {
             Some(revision) if !self.pins.is_readable(revision.0) => Err(Error::SnapshotGone(revision)),
-            _ => found.map_err(|error: StorageError| Error::Unavailable(error.to_string())),
+            _ => found.map_err(|error| self.failed(&error)),
         }
+    }
+
+    /// Logs a failed read, unless it repeats the previous failure, and returns the error for the client.
+    fn failed(&self, error: &StorageError) -> Error {
+        let text = error.to_string();
+        if self.last_failure.lock().replace(text.clone()) != Some(text) {
+            tracing::error!(%error, "cannot read the state");
+        }
+        Error::Unavailable(STORAGE_FAILED.to_owned())
     }
 }
 
@@ -269,6 +284,7 @@ impl ProcedurePublisher {
             has_default_events: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
             totals: Mutex::new(totals),
+            last_failure: Mutex::default(),
             notices: OnceLock::new(),
         };
         ProcedurePublisher { feed: Arc::new(feed), notices: Vec::new() }

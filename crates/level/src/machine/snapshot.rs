@@ -22,7 +22,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::ClusterFormat::{self, V0_1_0, V0_1_1};
-use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotSource, StorageError};
+use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotSource, StorageError, internal::panics};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
@@ -341,7 +341,7 @@ impl SnapshotSource for Source {
         self.writer.frame_bytes = bytes_max.clamp(1, PIECE_BYTES_MAX);
         while let Some(rest) = self.rest.take_if(|_| out.is_empty()) {
             probes::SNAPSHOT_PIECE.widen();
-            self.rest = self.advance(rest, &mut out)?;
+            self.rest = panics::redact(|| self.advance(rest, &mut out))?;
             if self.rest.is_none() {
                 self.writer.write_end(&mut out);
             }

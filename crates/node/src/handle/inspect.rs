@@ -7,7 +7,6 @@ use coracle_transport::PeerStats;
 
 use crate::{
     cluster::shared_state::MembershipState,
-    error::StopReason,
     handle::{Node, Shared},
     inbox::Item,
     observe::{
@@ -24,7 +23,7 @@ impl Node {
     pub fn status(&self) -> NodeStatus {
         let Shared { state, transport, store, .. } = &*self.shared;
         // Read before the status: a node publishes its last status before it reports that it has stopped.
-        let stopped = self.shared.stopped.borrow().as_ref().map(StopReason::to_string);
+        let stopped = self.shared.stopped.borrow().as_ref().map(|reason| reason.summary().to_owned());
         let status = self.shared.status.borrow().clone();
         let own = state.own();
         let cluster = state.bootstrap.cluster();
@@ -100,7 +99,7 @@ impl Node {
         self.shared.state_time.is_snapshot_refused()
     }
 
-    /// Returns why the state machine has [stopped the node](StopReason::Application), if it has. Unlike
+    /// Returns why the state machine has [stopped the node](crate::StopReason::Application), if it has. Unlike
     /// [`Node::stopped`], this is known before the first request fails.
     pub fn application_failure(&self) -> Option<&str> {
         self.shared.state_time.application_failure()

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io, mem,
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
@@ -11,7 +10,7 @@ use std::{
 
 use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, GroupWrites, Input, NoSpace};
-use coracle_storage::LogStore;
+use coracle_storage::{LogStore, internal::panics};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{clock::ClockHold, inbox::Inbox};
@@ -106,7 +105,7 @@ impl Writer<'_> {
     /// Attempts the write once. If the disk is full, nothing was written. The groups share the disk, so they all wait
     /// for the next attempt (C18).
     fn attempt(&mut self, writes: &mut GroupWrites, inboxes: &mut Inboxes) {
-        let Ok(written) = catch_unwind(AssertUnwindSafe(|| writes.write(self.log))) else {
+        let Some(written) = panics::catch(|| writes.write(self.log)) else {
             self.failure = Some("the log writer thread panicked".to_owned());
             return;
         };

@@ -10,6 +10,7 @@ use std::{
 };
 
 use coracle_replica::{Completion, Input, SnapshotJob};
+use coracle_storage::internal::panics;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -104,8 +105,8 @@ impl Pool {
     }
 
     /// Runs `job` in steps, interleaved with other tasks. The pool must already have a queue, and therefore a thread.
-    pub(crate) fn run(&self, job: SnapshotJob, inbox: Arc<Inbox>, token: TaskTrackerToken) {
-        self.schedule(Arc::new(SnapshotTask { inbox, job: Mutex::new(Some((job, token))) }));
+    pub(crate) fn run(&self, job: SnapshotJob, holds_keys: bool, inbox: Arc<Inbox>, token: TaskTrackerToken) {
+        self.schedule(Arc::new(SnapshotTask { holds_keys, inbox, job: Mutex::new(Some((job, token))) }));
     }
 
     /// Runs `work`, which must not panic, after the tasks that are already scheduled.
@@ -316,6 +317,8 @@ impl<F: FnOnce() + Send> Task for OnceTask<F> {
 
 /// Writes a snapshot step by step.
 struct SnapshotTask {
+    /// Whether the state is the key-value store's.
+    holds_keys: bool,
     inbox: Arc<Inbox>,
     /// `None` once the job has finished.
     job: Mutex<Option<(SnapshotJob, TaskTrackerToken)>>,
@@ -329,7 +332,7 @@ impl Task for SnapshotTask {
             *slot = None;
         }
         let Some((job, _)) = &mut *slot else { return false };
-        let done = match catch_unwind(AssertUnwindSafe(|| job.step())) {
+        let done = match catch_unwind(AssertUnwindSafe(|| redact_if(self.holds_keys, || job.step()))) {
             Ok(done) => done,
             Err(payload) => Some(panicked("the snapshot thread", &*payload)),
         };
@@ -338,6 +341,11 @@ impl Task for SnapshotTask {
         *slot = None;
         false
     }
+}
+
+/// Runs `call`, and withholds the message of its panic if `is_redacted` is set.
+pub(crate) fn redact_if<T>(is_redacted: bool, call: impl FnOnce() -> T) -> T {
+    if is_redacted { panics::redact(call) } else { call() }
 }
 
 pub(crate) fn panicked(what: &str, payload: &(dyn std::any::Any + Send)) -> Completion {

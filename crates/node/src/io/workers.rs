@@ -10,14 +10,14 @@ use coracle_core::{Index, InstallSnapshot, NodeId, Term};
 use coracle_replica::{
     Completion, LogWorker, QueryWork, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work,
 };
-use coracle_storage::panic_message;
+use coracle_storage::{MachineKind, internal::panics, panic_message};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
     inbox::{Inbox, Item, QueryStep, RefreshStep},
     io::{
         external::ExternalLink,
-        pool::{Pool, Worker},
+        pool::{Pool, Worker, redact_if},
     },
     request::{REFRESH, is_barrier},
 };
@@ -35,7 +35,7 @@ pub(crate) struct LogReader(pub(crate) LogWorker);
 impl Worker<ReadRange> for LogReader {
     fn work(&mut self, items: Vec<ReadRange>, done: &mut dyn FnMut(Completion)) {
         for ReadRange { request, from, to, bytes_max } in items {
-            done(self.0.read(request, from, to, bytes_max));
+            done(panics::redact(|| self.0.read(request, from, to, bytes_max)));
         }
     }
 }
@@ -63,7 +63,8 @@ impl StateRunner {
             StateEffect::InstallSnapshot { .. } => ("installing a snapshot", None),
         };
         let range = range.map(|(first, last)| (first.first(), last.last()));
-        catch_unwind(AssertUnwindSafe(|| self.carry_out(effect))).unwrap_or_else(|payload| {
+        let holds_keys = self.holds_keys();
+        catch_unwind(AssertUnwindSafe(|| redact_if(holds_keys, || self.carry_out(effect)))).unwrap_or_else(|payload| {
             self.has_failed = true;
             let place = match range {
                 Some((first, last)) if first == last => format!("index {first}"),
@@ -73,6 +74,12 @@ impl StateRunner {
             let what = format!("the state machine panicked while {work} {place}: {}", panic_message(&*payload));
             Some(self.worker.application_failed(what))
         })
+    }
+
+    /// Returns whether the machine is the key-value store, whose panic messages are withheld. An application's own
+    /// machine keeps its messages.
+    fn holds_keys(&mut self) -> bool {
+        self.worker.machine().kind() == MachineKind::KeyValue
     }
 
     fn carry_out(&mut self, effect: StateEffect) -> Option<Completion> {
@@ -115,7 +122,8 @@ impl StateRunner {
                 Some(completion)
             }
             Work::Snapshot(job) => {
-                self.snapshots.run(job, self.inbox.clone(), self.token.clone());
+                let holds_keys = self.holds_keys();
+                self.snapshots.run(job, holds_keys, self.inbox.clone(), self.token.clone());
                 None
             }
         }
@@ -154,11 +162,12 @@ impl Worker<StateEffect> for StateRunner {
     fn finish(&mut self) {
         let is_unusable =
             self.has_failed || self.is_damaged() || self.worker.suspension().is_some() || self.inbox.has_crashed();
+        let holds_keys = self.holds_keys();
         let machine = self.worker.machine();
         if is_unusable || !machine.is_durable() {
             return;
         }
-        if let Err(error) = machine.flush() {
+        if let Err(error) = redact_if(holds_keys, || machine.flush()) {
             tracing::warn!(%error, "cannot flush the state at shutdown; the next start will recover it from the log");
         }
     }
@@ -175,10 +184,10 @@ pub(crate) struct SnapshotAccess(pub(crate) SnapshotWorker);
 impl Worker<SnapshotWork> for SnapshotAccess {
     fn work(&mut self, items: Vec<SnapshotWork>, done: &mut dyn FnMut(Completion)) {
         for work in items {
-            done(match work {
+            done(panics::redact(|| match work {
                 SnapshotWork::Read { peer, content, offset, len } => self.0.read(peer, content, offset, len),
                 SnapshotWork::Store { from, term, piece } => self.0.store(from, term, *piece),
-            });
+            }));
         }
     }
 }

@@ -67,7 +67,7 @@ pub struct NodeStatus {
     pub members: Vec<MemberStatus>,
     /// Recent membership changes that this node aborted while it was the leader.
     pub called_off: Vec<CalledOff>,
-    /// The reason the node stopped, if it has.
+    /// A [summary](crate::StopReason::summary) of why the node stopped, if it has.
     pub stopped: Option<String>,
 }
 

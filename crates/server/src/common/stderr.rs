@@ -1,7 +1,6 @@
 //! A queue in front of standard error, so that a stalled log collector never blocks a node.
 
 use std::{
-    backtrace::{Backtrace, BacktraceStatus},
     collections::VecDeque,
     io::{self, Write},
     mem, panic,
@@ -10,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use coracle::storage::internal::panics;
 use parking_lot::{Condvar, Mutex};
 
 /// Queue size above which ordinary lines are dropped. Audit lines may fill twice as much.
@@ -73,12 +73,10 @@ pub(crate) fn start_queue() -> io::Result<()> {
             });
         }
     })?;
+    // The library's hook writes to standard error directly, so it must not wrap this one later.
+    panics::install_hook();
     panic::set_hook(Box::new(|info| {
-        let thread = thread::current();
-        let backtrace = Backtrace::capture();
-        let backtrace =
-            if backtrace.status() == BacktraceStatus::Captured { backtrace.to_string() } else { String::new() };
-        write(format!("thread '{}' {info}\n{backtrace}", thread.name().unwrap_or("<unnamed>")), Priority::Essential);
+        write(panics::describe(info), Priority::Essential);
         // The process may be about to end.
         flush();
     }));

@@ -1,4 +1,7 @@
-//! Data and secrets stay hidden from other users of the machine.
+//! Data and secrets stay hidden from other users of the machine and of the cluster.
+
+mod credentials;
+mod markers;
 
 use std::{
     fs::{self, File, Permissions},

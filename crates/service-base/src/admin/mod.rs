@@ -272,6 +272,7 @@ impl NodeControl for LocalNode {
             Err(error @ coracle::BackupError::Request(coracle::RequestError::SnapshotRefused(_))) => {
                 Err(Error::Unsupported(error.to_string()))
             }
+            Err(coracle::BackupError::Storage(error)) => Err(backup_failed(&error)),
             Err(error) => Err(Error::Unavailable(error.to_string())),
         }
     }
@@ -451,6 +452,12 @@ fn wire_members(status: &NodeStatus) -> Vec<Member> {
         }
     };
     status.members.iter().map(member).collect()
+}
+
+/// Logs why a backup cannot read the state, and returns the error for the client.
+pub(crate) fn backup_failed(error: &coracle::storage::StorageError) -> Error {
+    tracing::error!(%error, "cannot read the state for a backup");
+    Error::Unavailable(format!("cannot read the state: {}", coracle::storage::internal::STORAGE_FAILED))
 }
 
 /// Returns a member's state, as the leader sees it.

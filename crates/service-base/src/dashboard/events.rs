@@ -27,7 +27,7 @@ pub(super) fn describe(node: NodeId, observation: &Observation, at: u64) -> Opti
         Observation::Warning(event) | Observation::Error(event) => ("warning", problem(event)),
         Observation::Event(NodeEvent::Replica(event)) => replica_event(event)?,
         Observation::Event(NodeEvent::QuorumRestored) => ("election", "regained the quorum".to_owned()),
-        Observation::Stopped(reason) => ("warning", format!("stopped: {reason}")),
+        Observation::Stopped(reason) => ("warning", format!("stopped: {}", reason.summary())),
         _ => return None,
     };
     Some(json!({ "at": at, "node": node.to_string(), "kind": kind, "text": text }))
@@ -61,7 +61,7 @@ fn problem(event: &NodeEvent) -> String {
             "remains leader: the leadership transfer failed".to_owned()
         }
         NodeEvent::Replica(Event::PeerFault { peer, fault }) => format!("ignored a message from {peer}: {fault}"),
-        NodeEvent::SnapshotGivenUp { what } => format!("has no disk space for a snapshot: {what}"),
+        NodeEvent::SnapshotGivenUp { .. } => "has no disk space for a snapshot".to_owned(),
         NodeEvent::Replica(Event::CatchUpAbandoned { peer, .. }) => {
             format!("cannot keep its log until {peer} has caught up, and has to send another snapshot")
         }

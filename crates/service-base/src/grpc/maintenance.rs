@@ -20,7 +20,11 @@ use super::{
     kv::{RpcResult, to_status},
     quota::{WatchQuota, stopped},
 };
-use crate::{admin::to_status as operator_status, auth::AccessControl, internal::probes};
+use crate::{
+    admin::{backup_failed, to_status as operator_status},
+    auth::AccessControl,
+    internal::probes,
+};
 
 /// Maximum number of concurrent backups. Each one retains the values at its revision.
 const BACKUPS_MAX: usize = 4;
@@ -160,7 +164,7 @@ fn read(mut source: Box<dyn SnapshotSource>, pieces: &mpsc::Sender<Piece>, _perm
                 }
             }
             Ok(None) => break Ok(None),
-            Err(error) => break Err(to_status(Error::Unavailable(format!("cannot read the state: {error}")))),
+            Err(error) => break Err(to_status(backup_failed(&error))),
         }
     };
     send(end);

@@ -12,7 +12,6 @@ use std::{
     cell::RefCell,
     io, mem,
     ops::Deref,
-    panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     sync::{
         Arc,
@@ -21,7 +20,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, StorageError, internal::panics};
 use parking_lot::{Mutex, MutexGuard};
 use redb::{
     AccessGuard, Database as Redb, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition,
@@ -158,7 +157,7 @@ impl Drop for OpenFile {
     fn drop(&mut self) {
         // Closing commits once more, which may panic after damage. The next start reports any problem.
         let db = self.db.take();
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(db)));
+        panics::catch(|| drop(db));
     }
 }
 
@@ -352,10 +351,7 @@ impl Database {
 
     /// Verifies a row, and returns its content.
     pub(crate) fn decode<'a>(&self, key: &[u8], row: &'a [u8]) -> Result<Stored<'a>> {
-        row::decode(key, row).ok_or_else(|| {
-            let what = format!("checksum mismatch in the value of key {}", key.escape_ascii());
-            StorageError::damaged(&*self.place, what)
-        })
+        row::decode(key, row).ok_or_else(|| StorageError::damaged(&*self.place, "checksum mismatch in a value"))
     }
 
     /// Returns a key's value, which is read into `buffer` if it is in the value log.
@@ -434,14 +430,8 @@ pub(crate) fn catch_panic<T>(
     operation: &str,
     call: impl FnOnce() -> std::result::Result<T, redb::Error>,
 ) -> Result<T> {
-    match catch_unwind(AssertUnwindSafe(call)) {
-        Ok(result) => result.map_err(|error| convert_error(place, operation, error)),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            Err(StorageError::damaged(place, format!("redb panicked ({operation}): {text}")))
-        }
-    }
+    let panicked = || StorageError::damaged(place, format!("redb panicked ({operation})"));
+    panics::catch(call).ok_or_else(panicked)?.map_err(|error| convert_error(place, operation, error))
 }
 
 /// Converts a redb error. Unreadable sectors and files that are not databases count as damage; a failed write is an I/O

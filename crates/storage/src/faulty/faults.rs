@@ -77,6 +77,8 @@ pub enum Fault {
     /// Like `Torn`, but half of the next batch's entries or key-value changes are written too, which the storage
     /// contract forbids.
     TornWithin,
+    /// The operation panics with this message.
+    Panic(&'static str),
 }
 
 /// Controls which faults a store injects. Clones share the same state.
@@ -215,6 +217,7 @@ impl Faults {
                 self.delay(duration);
                 None
             }
+            Fault::Panic(message) => std::panic::panic_any(message.to_owned()),
             fault => Some(fault),
         }
     }

@@ -1,5 +1,6 @@
 //! Support for other Coracle crates. Not covered by the compatibility promise.
 
+pub mod panics;
 pub mod simulator;
 
 pub use crate::{
@@ -7,3 +8,6 @@ pub use crate::{
     incoming::DisposableState,
     required_files::RequiredFiles,
 };
+
+/// The reason that a client receives in place of a storage error, whose text is for the operator's log.
+pub const STORAGE_FAILED: &str = "storage failed; see the node's log";

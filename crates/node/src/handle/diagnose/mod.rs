@@ -85,7 +85,7 @@ impl Node {
 
     fn stop_problem(&self) -> Option<Problem> {
         let cause = match &*self.shared.stopped.borrow() {
-            Some(reason) => format!("this node has stopped: {reason}"),
+            Some(reason) => format!("this node has stopped: {}", reason.summary()),
             None if self.is_running() => return None,
             None => "this node is shutting down".to_owned(),
         };
