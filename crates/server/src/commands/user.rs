@@ -53,6 +53,7 @@ The users' sessions are closed, and their leases can no longer be renewed. Addin
 const RECOVER_HELP: &str = "\
 Run this on a node's machine, with access to its data directory. The node must be running, and the cluster must have a leader.
 The user is given the `admin` role and new credentials, and is created if necessary.
+Its old token and password stop working, and so does its certificate unless you pass --certificate.
 
 Example:
   coracle user recover ada --dir /var/lib/coracle/coracle-data --endpoints 10.0.0.1:9590 --tls-ca /etc/coracle/ca.pem --output ada.token";
@@ -260,6 +261,7 @@ async fn recover(
     // The user's credentials are lost, and their file may be empty.
     let mut options = connect::anonymous_options(cluster, cluster.timeout() / nodes)?.with_credentials(token);
     options.status = options.deadline;
+    let unknown = new_token("").map_err(|error| Failure::io("cannot create a token", &error))?;
     let mut failures = Vec::new();
     let mut code = Code::Refused;
     for endpoint in &cluster.endpoints {
@@ -270,7 +272,7 @@ async fn recover(
                 "this node and the directory belong to different clusters".to_owned()
             }
             Some(Err(error)) => error.to_string(),
-            _ => match client.set_user_through(endpoint, request.clone()).await {
+            _ => match replace_credentials(&client, endpoint, request.clone(), &unknown).await {
                 Ok(()) => return Ok(()),
                 Err(ClusterError::Refused(refusal)) => return Err(refusal.into()),
                 Err(error) => {
@@ -285,6 +287,23 @@ async fn recover(
     }
     Err(Failure::new(code, format!("no node accepted the change: {}", failures.join("; ")))
         .hint("--endpoints must include the client address of the node that owns this directory. If the node runs with --api-tls, also pass --tls-ca."))
+}
+
+/// Changes a user, and revokes each credential that the request does not set. A stored password or token can only be
+/// replaced, so it becomes `unknown`, a random secret that nobody receives.
+async fn replace_credentials(
+    client: &Client,
+    endpoint: &str,
+    mut request: pb::SetUserRequest,
+    unknown: &str,
+) -> Result<(), ClusterError> {
+    let users = client.users_through(endpoint).await?;
+    if let Some(user) = users.iter().find(|user| user.name == request.name) {
+        request.password = request.password.or_else(|| user.has_password.then(|| unknown.to_owned()));
+        request.token = request.token.or_else(|| user.has_token.then(|| unknown.to_owned()));
+    }
+    request.has_certificate.get_or_insert(false);
+    client.set_user_through(endpoint, request).await
 }
 
 /// Converts a failed user change. The generic conversion would add a hint about membership changes.

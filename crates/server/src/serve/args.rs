@@ -260,12 +260,12 @@ pub(crate) struct TlsArgs {
     /// Private key for --tls-cert
     #[arg(long, env = "CORACLE_TLS_KEY", value_name = "FILE", requires_all = ["tls_ca", "tls_cert"])]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Require TLS on the client ports too, including Redis, using the same certificate. Remote clients then need no
-    /// --insecure, and authenticate as a user or with a certificate signed by the CA
+    /// Require TLS on the client ports too, including Redis, using the same certificate. Every client, even a local
+    /// one, then authenticates as a user or with a certificate signed by the CA
     #[arg(long, requires = "tls_ca")]
     pub(crate) api_tls: bool,
-    /// With --api-tls: require a certificate signed by the CA from every client, even a local one or one with a
-    /// password or token. Health checks and `coracle user recover` need none
+    /// With --api-tls: require a certificate signed by the CA from every client, even one with a password or token.
+    /// Health checks and `coracle user recover` need none
     #[arg(long, requires = "api_tls")]
     pub(crate) client_cert_auth: bool,
 }

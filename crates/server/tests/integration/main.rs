@@ -8,6 +8,8 @@ mod cli;
 mod collections;
 mod damage;
 mod embedded;
+#[cfg(feature = "tls")]
+mod exposure;
 mod following;
 mod large_keys;
 mod moving;

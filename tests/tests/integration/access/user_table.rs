@@ -98,9 +98,12 @@ async fn joining_node_admits_nobody_after_a_restart_during_its_replay() {
     cluster.cli(&["put", "k", SECRET]).expect(0);
     tokio::task::block_in_place(|| write_values(&cluster, 40, 500_000));
     let auth = auth_command(&cluster);
-    let leader = cluster.addresses(&[0]);
-    let joining = cluster.add(&[&ALL_PORTS[1..], &["--learner", "--join", &leader]].concat());
-    start(&mut cluster, joining);
+    let token = super::file(&cluster, "admin.token", auth.trim_start_matches("AUTH ada "));
+    let joining = cluster.add(&[&ALL_PORTS[1..], &["--standby"]].concat());
+    cluster.nodes[joining].start();
+    let join = ["join", &cluster.addresses(&[joining]), "--learner", "--credentials", &token];
+    eventually("the node is added", || super::succeeds(cluster.cli_at(0, &join)));
+    cluster.nodes[joining].expect_ready();
     let client = cluster.client_at(joining);
     // The status needs credentials once the replay is over.
     while client.statuses().await[0].status.as_ref().is_ok_and(|status| status.applied_index < 10) {}
