@@ -165,7 +165,8 @@ def check_closed(release: Release) -> None:
     get = "coracle get step/00 --endpoints 127.0.0.1:9590; [ $? -eq 77 ]"
     for prefix in ["", "unset CORACLE_CLIENT_TLS_CERT CORACLE_CLIENT_TLS_KEY; "]:
         release.pod(0).exec("sh", "-c", prefix + get)
-    assert not any(user["token"] or user["password"] for user in users.values()), users
+    # The admin's token is a random one that nobody holds.
+    assert not any(user["password"] or (user["token"] and name != "admin") for name, user in users.items()), users
     print("ok  close a new cluster")
 
 

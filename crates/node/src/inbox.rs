@@ -66,6 +66,8 @@ pub(crate) enum Item {
     HandOver(NodeId),
     /// The upcoming snapshot request with this ID only needs to reclaim space.
     Reclaim(RequestId),
+    /// The upcoming snapshot request leaves the log to its usual limits.
+    KeepLog,
     CompactFirstEntry,
     Refresh(Box<RefreshStep>),
     /// Progress from a query that runs on its own thread.

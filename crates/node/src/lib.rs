@@ -126,6 +126,7 @@ pub mod internal {
         cluster::users::{UserSource, Users},
         companion::start_companion,
         handle::{
+            admin::snapshot_keeping_log,
             hash_details::{hash_details, set_hash_details},
             other_groups::OtherGroups,
             subscription::read_entries,

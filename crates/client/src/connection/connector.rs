@@ -88,7 +88,8 @@ impl Connector {
     /// Checks that the listener may receive the credentials.
     async fn probe(&self) -> RpcResult<()> {
         let is_advertised = self.origin == Origin::Advertised;
-        let expected = self.cluster.id().or(self.cluster.reported().filter(|_| is_advertised));
+        // A configured address must stay reachable after a restore, so that the client learns of the new cluster.
+        let expected = self.cluster.id().or(self.cluster.reported()).filter(|_| is_advertised);
         let mut stub =
             InspectionClient::with_interceptor(self.endpoint.connect_lazy(), self.cluster.anonymous(expected));
         // Older nodes ignore the mark. They check the cluster ID for this call, and answer it without their leader.

@@ -125,8 +125,8 @@ async fn check_data(nodes: &[Node]) {
 async fn shut_down(nodes: Vec<Node>) -> Vec<Address> {
     let mut addresses = Vec::new();
     for node in nodes {
-        if let Some(reason) = node.status().stopped {
-            panic!("the cluster check failed: a node has stopped: {reason}");
+        if node.status().stopped.is_some() {
+            panic!("the cluster check failed: a node has stopped: {}", node.stopped().await);
         }
         node.shutdown().await;
         addresses.push(node.addresses()[0].clone());

@@ -7,7 +7,7 @@ use coracle_storage::{LogStore, Store};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Transport;
 use coracle_typed::internal::Link;
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::{BoxFuture, FutureExt, try_join_all};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -475,7 +475,10 @@ impl fmt::Display for TestCluster {
             match process.as_ref().map(|process| process.node.status()) {
                 None => write!(f, "down")?,
                 Some(status) => match status.stopped {
-                    Some(reason) => write!(f, "stopped by itself: {reason}")?,
+                    Some(summary) => {
+                        let reason = process.as_ref().and_then(|process| process.node.stopped().now_or_never());
+                        write!(f, "stopped by itself: {}", reason.map_or(summary, |reason| reason.to_string()))?;
+                    }
                     None => write!(
                         f,
                         "{} in term {}, last index {}, committed {}, applied {}",

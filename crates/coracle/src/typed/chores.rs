@@ -8,7 +8,7 @@ use std::{
 
 use coracle_core::{Index, RejectReason};
 use coracle_level::internal::Backoff;
-use coracle_node::{Consistency, Node, RequestError, WeakNode};
+use coracle_node::{Consistency, Node, RequestError, WeakNode, internal::snapshot_keeping_log};
 use coracle_typed::{
     internal::{Encoding, Link},
     wire::{Command, Query},
@@ -24,13 +24,22 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// looks like one with version 1, which never announces it.
 const FIRST_VERSION_WAIT: Duration = Duration::from_secs(5);
 
+/// Minimum time between two snapshots for unreplayable entries, which old nodes may keep proposing.
+const COVER_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The last unreplayable entry that a snapshot covers, and the earliest time for the next one.
+struct Covered {
+    index: Index,
+    next: Instant,
+}
+
 /// Runs until the node and its state machine are dropped. It has no timer while there is nothing to do.
 pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> + use<> {
     let mut status = link.status();
     let link = Arc::downgrade(link);
     async move {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-        let mut covered = Index::ZERO;
+        let mut covered = Covered { index: Index::ZERO, next: Instant::now() };
         loop {
             status.mark_unchanged();
             match Box::pin(attempt(&node, &link, &mut covered)).await {
@@ -43,7 +52,7 @@ pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> 
 }
 
 /// Does whatever is due. Returns `None` once the node has stopped.
-async fn attempt(node: &WeakNode, link: &Weak<Link>, covered: &mut Index) -> Option<Result<(), RequestError>> {
+async fn attempt(node: &WeakNode, link: &Weak<Link>, covered: &mut Covered) -> Option<Result<(), RequestError>> {
     let node = node.upgrade()?;
     let link = link.upgrade()?;
     (node.is_running() && node.suspension().is_none()).then_some(())?;
@@ -52,15 +61,25 @@ async fn attempt(node: &WeakNode, link: &Weak<Link>, covered: &mut Index) -> Opt
 }
 
 /// Takes a snapshot if a later release might be unable to replay an entry after `covered`.
-async fn cover_unreplayable(node: &Node, link: &Link, covered: &mut Index) -> Result<(), RequestError> {
-    let index = link.status().borrow().unreplayable;
-    if index > *covered {
-        match node.snapshot_for_new_members().await {
-            // After a refusal, the node has raised the alarm.
-            Ok(_) | Err(RequestError::SnapshotRefused(_)) => *covered = index,
-            Err(error) => return Err(error),
-        }
+async fn cover_unreplayable(node: &Node, link: &Link, covered: &mut Covered) -> Result<(), RequestError> {
+    let (index, is_confirmed) = {
+        let status = link.status();
+        let status = status.borrow();
+        (status.unreplayable, status.unconfirmed.is_empty())
+    };
+    // The status changes again once a skip is confirmed.
+    if index <= covered.index || !is_confirmed {
+        return Ok(());
     }
+    if Instant::now() < covered.next {
+        return Err(RequestError::Rejected(RejectReason::Busy));
+    }
+    match snapshot_keeping_log(node).await {
+        // After a refusal, the node has raised the alarm.
+        Ok(_) | Err(RequestError::SnapshotRefused(_)) => {}
+        Err(error) => return Err(error),
+    }
+    *covered = Covered { index, next: Instant::now() + COVER_INTERVAL };
     Ok(())
 }
 

@@ -237,6 +237,10 @@ impl Gateway {
             match Response::decode(&response) {
                 Some(Response::Unconfirmed) => return Err(Error::Unavailable(UNCONFIRMED.to_owned())),
                 Some(Response::ExceedsCap(len)) => memory.reserve(usize::try_from(len).unwrap_or(usize::MAX)).await?,
+                Some(Response::Panicked(why)) => {
+                    tracing::error!("{why}");
+                    return Ok(Err(TypedError::Query("the query panicked; see the node's log".to_owned())));
+                }
                 _ => return Ok(Ok(response)),
             }
             // The first attempt has waited for the state that the query must see.
@@ -278,7 +282,12 @@ impl Gateway {
     }
 
     fn error(&self, attempt: FailedAttempt) -> Error {
+        // A panic's message may quote the state, or another user's command.
+        let has_failed = self.0.node().application_failure().is_some();
+        let summary = || coracle_node::StopReason::Application(String::new()).summary().to_owned();
         match self.0.error(attempt) {
+            TypedError::Unknown(_) if has_failed => Error::Unknown(summary()),
+            TypedError::Failed(_) if has_failed => Error::Unavailable(summary()),
             TypedError::Unknown(why) => Error::Unknown(why),
             TypedError::Unavailable(why) => Error::Unavailable(why),
             TypedError::TooLarge { max, got } => {

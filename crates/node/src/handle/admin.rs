@@ -224,3 +224,12 @@ impl Node {
         Err(Failure::Unknown)
     }
 }
+
+/// Like [`Node::snapshot_for_new_members`], but deletes no other entry unless the log is over its limits.
+///
+/// # Errors
+/// See [`Node::snapshot`].
+pub async fn snapshot_keeping_log(node: &Node) -> Result<Index, RequestError> {
+    node.shared.inbox.push([Item::KeepLog]);
+    node.snapshot_for_new_members().await
+}

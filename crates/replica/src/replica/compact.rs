@@ -54,6 +54,8 @@ pub(super) struct Compaction {
     pub(super) shrink_at: Option<Time>,
     /// Whether the work in progress ends by shrinking the log.
     pub(super) is_shrinking: bool,
+    /// Whether the next requested snapshot compacts only a log that is over its limits.
+    keeps_log: bool,
     /// Index of this replica's last snapshot, and the state's size hint at that time.
     snapshotted_size: Option<(Index, u64)>,
 }
@@ -87,6 +89,7 @@ impl Compaction {
             retry_at: None,
             shrink_at: None,
             is_shrinking: false,
+            keeps_log: false,
             snapshotted_size: None,
         }
     }
@@ -216,6 +219,11 @@ impl Replica {
     pub fn compact_first_entry(&mut self) {
         self.step_core(RaftInput::Compact { up_to: Index(1) });
         self.is_drained = false;
+    }
+
+    /// Makes the next requested snapshot leave the log to its usual limits, because subscribers may still need it.
+    pub fn keep_log_once(&mut self) {
+        self.compaction.keeps_log = true;
     }
 
     /// Compacts the log as the application's policy says.
@@ -413,7 +421,7 @@ impl Replica {
     fn finish_requested_snapshot(&mut self) {
         let covered = self.compaction.newest.as_ref().map(|meta| meta.last_included_index);
         self.answer_snapshot_requests(covered.unwrap_or_default());
-        self.compact_log();
+        if std::mem::take(&mut self.compaction.keeps_log) { self.compact_if_needed() } else { self.compact_log() }
     }
 
     pub(super) fn on_flushed(&mut self, applied: Applied) {

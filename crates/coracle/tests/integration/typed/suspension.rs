@@ -391,3 +391,17 @@ async fn c20_accepted_loss_needs_the_option_only_once() {
     cluster.reconfigure(with::<WithCount>);
     assert_eq!(cluster.restart(0).await.typed::<WithCount>().unwrap().query(()).await, Ok(10));
 }
+
+#[tokio::test(start_paused = true)]
+async fn c20_snapshot_after_a_migration_keeps_the_log_for_subscribers() {
+    let cluster = TestCluster::start_with(1, with::<Till>).await;
+    let till = cluster.node(0).typed::<Till>().unwrap();
+    till.propose(Sale { price: 1 }).await.unwrap();
+    let (first, _) = till.query_with_index(()).await.unwrap();
+    cluster.reconfigure(with::<WithTips<2>>);
+    let node = cluster.restart(0).await;
+    node.typed::<WithTips<2>>().unwrap().propose(tip(1, 1)).await.unwrap();
+    sleep(MINUTE).await;
+    let base = node.raft_status().base_index;
+    assert!(Index::ZERO < base && base < first, "the log starts after {base}");
+}
