@@ -506,7 +506,7 @@ mod tests {
         };
         let work = StateWorker::new(Box::new(Endless), snapshots).run(StateEffect::TakeSnapshot { meta: meta.into() });
         let Work::Snapshot(job) = work else { panic!("expected a job that writes the snapshot") };
-        pool.run(job, inbox.clone(), token);
+        pool.run(job, false, inbox.clone(), token);
         inbox.close();
         drop((queue, pool));
         tracker.close();
