@@ -29,7 +29,8 @@ others_are_empty() {
 
 # `user recover` works whether or not an earlier attempt has added users. The second one revokes the first one's token.
 add_users() (
-  export CORACLE_ENDPOINTS="$(host 0):9590"
+  CORACLE_ENDPOINTS="$(host 0):9590"
+  export CORACLE_ENDPOINTS
   token=$(mktemp -u)
   trap 'rm -f "$token"' EXIT
   add() { coracle --credentials "$token" user add "$@" || coracle --credentials "$token" user change "$@"; }
