@@ -374,7 +374,7 @@ pub(crate) mod tests {
         let engine = FaultyEngine::new().engine;
         let result: Result<()> = engine.run("try", || panic!("as sled does"));
         let Err(StorageError::Damaged { what, .. }) = result else { panic!("{result:?}") };
-        assert!(what.contains("as sled does"), "{what}");
+        assert_eq!(what, "sled panicked (try)");
         assert!(matches!(engine.check(), Err(StorageError::Stopped(_))));
     }
 }

@@ -77,7 +77,10 @@ fn node(address: &str) -> Builder {
 
 async fn add_admin(node: &Node) {
     let change = UserChange { roles: Some(vec![UserRole::Admin]), has_certificate: Some(true), ..Default::default() };
-    node.kv().users().unwrap().administer(UserCommand::Set { name: "ada".to_owned(), change }).await.unwrap();
+    let kv = node.kv();
+    let command = UserCommand::Set { name: "ada".to_owned(), change };
+    let is_added = async || kv.users().unwrap().administer(command.clone()).await.is_ok();
+    coracle_wait::until_async("the admin is added", is_added).await;
 }
 
 fn needs_admin(built: &Result<Node, BuildError>) -> bool {

@@ -68,7 +68,7 @@ fn damaged_rows_are_errors() {
     assert!(matches!(kv.get(b"a"), Err(StorageError::Damaged { .. })));
     kv.tree.insert(rows::key(b"b"), vec![1, 0, 0]).unwrap();
     let error = kv.get(b"b").unwrap_err().to_string();
-    assert!(error.contains("key b"), "{error}");
+    assert!(error.contains("a 1-byte key"), "{error}");
     // A damaged row does not stop the store.
     kv.write(vec![put("c", vec![3])], Index(2)).unwrap();
 }
