@@ -25,7 +25,7 @@ pub struct StateWorker {
     time: StateTime,
     guard: StateGuard,
     streams: SnapshotStreams,
-    /// Why the state machine takes no further calls.
+    /// The reason for a suspension, after which the state machine takes no further calls.
     suspension: Option<String>,
 }
 

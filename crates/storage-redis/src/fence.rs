@@ -69,7 +69,7 @@ impl Owner {
     }
 }
 
-/// Why a store is opened.
+/// The reason for opening a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Run,

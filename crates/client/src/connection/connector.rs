@@ -40,7 +40,7 @@ pub const PROBE_HEADER: &str = "coracle-probe";
 const NEEDS_TLS: &str = "requires TLS";
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// Where an address comes from.
+/// An address's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The client was created with it.

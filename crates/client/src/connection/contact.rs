@@ -1,4 +1,4 @@
-//! What a client last heard from a node.
+//! A client's last contact with a node.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

@@ -71,7 +71,7 @@ pub(crate) struct SharedNodeState {
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     pub(crate) withdrawal: OnceLock<Withdrawal>,
-    /// Why the state machine has suspended the replica. It is set before the status shows the state as behind.
+    /// The reason for the replica's suspension. It is set before the status shows the state as behind.
     pub(crate) suspension: Arc<OnceLock<String>>,
     /// The details of this replica's last hash, which other members may ask for (C29).
     pub(crate) hash_details: Mutex<Bytes>,

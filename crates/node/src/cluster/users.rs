@@ -1,4 +1,4 @@
-//! What a node knows about its cluster's users, who restrict the nodes that may join (C1).
+//! A node's view of its cluster's users, who restrict the nodes that may join (C1).
 
 use std::{
     fmt,

@@ -119,7 +119,7 @@ pub struct Replica {
     wall: wall_time::WallTimes,
     reserve: reserve::Reserve,
     rebuilding: Rebuilding,
-    /// Why the state machine has suspended this replica.
+    /// The state machine's reason for suspending this replica.
     suspension: Option<String>,
     scrub: Scrub,
     rest: hibernation::Rest,

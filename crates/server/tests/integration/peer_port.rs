@@ -1,4 +1,4 @@
-//! Who can receive a cluster's data through its peer port, in the server and embedded.
+//! Access to a cluster's data through its peer port, in the server and embedded.
 
 use std::{path::Path, process::Stdio, thread, time::Duration};
 
@@ -18,7 +18,7 @@ use tokio::{runtime::Runtime, sync::watch};
 use self::Stranger::{Joins, NeedsAdmin, NeedsCertificate, NoListener};
 use crate::cli::{Served, coracle, run};
 
-/// What a node without a certificate achieves when it asks to join.
+/// The outcome of a join request from a node without a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stranger {
     /// The member refuses to start.

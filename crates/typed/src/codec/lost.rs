@@ -121,7 +121,7 @@ impl Tally {
     }
 }
 
-/// How many more fields the input has than its second encoding.
+/// The input's surplus of fields over its second encoding.
 struct Balance {
     role: Role,
     by_path: Tally,
