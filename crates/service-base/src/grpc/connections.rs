@@ -81,7 +81,8 @@ pub(crate) async fn serve<S, B>(
             let (memory, stream) = reserve(spooler.account(), request.headers(), is_stream);
             let timed =
                 (!is_stream && !may_block(request.uri().path())).then(|| (request.uri().clone(), Instant::now()));
-            let is_spooled = is_stream && request.version() == http::Version::HTTP_2;
+            let is_spooled =
+                request.version() == http::Version::HTTP_2 && (is_stream || !protocol::is_grpc(request.headers()));
             let request = request.map(|body| if is_spooled { spooler.spool(body) } else { RequestBody::Direct(body) });
             let response = protocol::respond(&service, limits.serves_etcd, request, stream);
             async move {

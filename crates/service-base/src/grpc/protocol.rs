@@ -113,7 +113,7 @@ fn empty(status: StatusCode) -> Response<()> {
 
 /// Returns whether the content type is `application/grpc`, optionally with an encoding or parameters. gRPC-Web does not
 /// count.
-fn is_grpc(headers: &HeaderMap) -> bool {
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |content_type| content_type.as_bytes());
     let rest = content_type.strip_prefix(b"application/grpc");
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))

@@ -1,6 +1,10 @@
 //! Tests with a client that knows only gRPC and the messages, as clients in other languages do.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use coracle::{
@@ -21,6 +25,7 @@ use super::{
     ApiLimits,
     pipeline::tests::Gated,
     reject_requests,
+    spool::LINGER,
     test_client::{
         DATA, END, END_HEADERS, FrameStream, GOAWAY, HEADERS, PlainClient, PlainStream, RESET, call_headers, frame,
     },
@@ -181,6 +186,25 @@ async fn reset_flood_closes_its_connection() {
     }
     assert_eq!(reasons, [ENHANCE_YOUR_CALM.to_be_bytes()]);
     client.call::<pb::CommitResponse>(COMMIT, &[], &put("k", 1)).await.unwrap();
+}
+
+#[tokio::test]
+async fn http_request_that_is_refused_before_its_body_arrives_is_not_reset() {
+    const PING: u8 = 6;
+    let (served, _client) = start(ApiLimits::default()).await;
+    let mut connection = FrameStream::connect(&served.address).await;
+    let mut headers = call_headers("/v3/kv/range");
+    headers.splice(headers.len() - 4.., *b"json");
+    let sent = Instant::now();
+    connection.send(&frame(HEADERS, END_HEADERS, 1, &headers)).await;
+    while connection.next().await.is_some_and(|received| received.stream != 1 || received.flags & END == 0) {}
+    connection.send(&[frame(DATA, END, 1, b"{}"), frame(PING, 0, 0, &[0; 8])].concat()).await;
+    loop {
+        match connection.next().await.unwrap().kind {
+            PING => break,
+            kind => assert!(kind != RESET || sent.elapsed() >= LINGER),
+        }
+    }
 }
 
 async fn health(client: &PlainClient, service: &str) -> Result<ServingStatus, Status> {

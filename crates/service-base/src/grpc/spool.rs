@@ -6,6 +6,7 @@
 //!
 //! h2 also counts small frames that arrive for a stream that it has reset, for the life of the connection. A stream
 //! that its handler has refused or ended therefore stays open for a while, and its late frames are discarded here.
+//! So does a JSON request that is refused before its body has arrived, because curl takes a reset for a failure.
 
 use std::{
     collections::VecDeque,
@@ -38,7 +39,7 @@ const SPOOL_BYTES_MAX: usize = 2 << 20;
 /// Frames are joined up to this size.
 const JOINED_BYTES_MAX: usize = 8 << 10;
 /// Time for which an ended stream waits for the client to end it too.
-const LINGER: Duration = Duration::from_secs(2);
+pub(super) const LINGER: Duration = Duration::from_secs(2);
 
 /// A request's body.
 pub(super) enum RequestBody {
