@@ -84,8 +84,10 @@ async fn cover_unreplayable(node: &Node, link: &Link, covered: &mut Covered) -> 
 }
 
 async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
-    if matches!(link.chore(node.id()), None | Some(Command::Migrate(_))) && is_initial_state_due(node, link) {
-        catch_up(node).await?;
+    let is_initial_state_next =
+        || matches!(link.chore(node.id()), None | Some(Command::Migrate(_))) && is_initial_state_due(node, link);
+    // A status without the members hides the announcement, and an initial state before that would fix version 1.
+    if is_initial_state_next() && catch_up(node).await.map(|()| is_initial_state_next())? {
         match record_initial_state(node, link).await {
             // The node has raised the alarm, and another attempt would be refused too.
             Ok(()) | Err(RequestError::SnapshotRefused(_)) => {}

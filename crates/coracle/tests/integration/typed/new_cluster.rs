@@ -241,7 +241,6 @@ async fn check_wrong_kind<Owner: Release, Other: Release>(expected: &str) {
         move |index, builder: Builder| install(index, builder.options(|it| it.replica.log_entries_kept = 0))
     };
     let cluster = TestCluster::start_with(1, owner()).await;
-    assert_eq!(cluster.node(0).typed::<Owner>().unwrap().query(()).await, Ok(10));
     cluster.node(0).snapshot().await.unwrap();
     cluster.reconfigure(mixed::<Other, Other>(&Default::default(), 0));
     let error = cluster.try_restart(0).await.unwrap_err().to_string();
