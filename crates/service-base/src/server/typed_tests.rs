@@ -381,3 +381,40 @@ async fn c39_user_who_may_send_no_command_opens_no_session() {
     let request = raw.request(pb::TypedSessionRequest { state_machine: "counter".to_owned() });
     assert!(matches!(to_error(&raw.0.open_session(request).await.unwrap_err()), Some(Error::PermissionDenied(_))));
 }
+
+/// Panics with its state in the message.
+#[derive(Serialize, Deserialize)]
+struct Indiscreet(String);
+
+impl TypedMachine for Indiscreet {
+    type Command = ();
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, (): (), _: &mut ApplyContext) {
+        panic!("cannot change {}", self.0)
+    }
+
+    fn query(&self, (): ()) {
+        panic!("cannot read {}", self.0)
+    }
+}
+
+#[tokio::test]
+async fn panic_messages_do_not_reach_remote_clients() {
+    let machine = Typed::new(Indiscreet("hunter2".to_owned()));
+    let builder = Node::builder().address("/ip4/127.0.0.1/tcp/0").storage("memory:");
+    let node = builder.state_machine(machine).state_machine_name("counter").build().await.unwrap();
+    let servers = [grpc().typed::<Indiscreet>().serve(&node).await.unwrap()];
+    let error = counter::<Indiscreet>(&servers, patient()).query(()).await.unwrap_err().to_string();
+    assert!(error.contains("panicked") && !error.contains("hunter2"), "{error}");
+
+    let hasty = counter::<Indiscreet>(&servers, ClientOptions::default().with_deadline(Duration::from_secs(2)));
+    while node.is_running() {
+        let error = hasty.propose(()).await.unwrap_err().to_string();
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+    let error = hasty.query(()).await.unwrap_err().to_string();
+    assert!(!error.contains("hunter2") && node.stopped().await.to_string().contains("hunter2"), "{error}");
+}
