@@ -1,10 +1,8 @@
 //! Connection and server commands, most of which the connection executes itself.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use super::{Arguments, Group, Keys, Outcome, Spec};
 use crate::{
-    data::Db,
+    data::{Db, unix_time},
     error,
     resp::{self, Reply},
 };
@@ -43,7 +41,7 @@ pub(super) const SERVER_COMMANDS: &[Spec] = &[
     Spec::connection("role", 1, Group::Server),
     Spec::connection("sentinel", -2, Group::Server),
     Spec::connection("slowlog", -2, Group::Server),
-    Spec::constant("time", 1, time),
+    Spec::read("time", 1, Keys::None, time),
     Spec::connection("wait", 3, Group::Server),
     Spec::connection("waitaof", 4, Group::Server),
 ];
@@ -83,10 +81,6 @@ fn lolwut(mut args: Arguments<'_>) -> Result<Reply, Reply> {
     Ok(Reply::Text(format!("\\___/ Coracle {}, Redis ver. {}\n", env!("CARGO_PKG_VERSION"), resp::REDIS_VERSION)))
 }
 
-fn unix_time() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
-}
-
 fn ping(mut args: Arguments<'_>) -> Result<Reply, Reply> {
     match args.rest() {
         [] => Ok(Reply::status("PONG")),
@@ -101,7 +95,7 @@ fn select(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
-fn time(_: Arguments<'_>) -> Result<Reply, Reply> {
-    let now = unix_time();
+fn time(db: &mut Db<'_>, _: Arguments<'_>) -> Outcome {
+    let now = db.unix_time()?;
     Ok(Reply::Array([now.as_secs(), now.subsec_micros().into()].map(|part| Reply::copy(part.to_string())).into()))
 }

@@ -15,6 +15,8 @@ use coracle_kv::{
 };
 use parking_lot::Mutex;
 
+use crate::data::{self, Db};
+
 /// The longest TTL that every cluster format accepts as a duration. A longer one is sent as a deadline.
 pub(crate) const RELATIVE_TTL_MAX: Duration = coracle_kv::internal::LEASE_TTL_MAX;
 /// Drift between the two clocks, in milliseconds, above which their offset is measured again.
@@ -102,9 +104,48 @@ fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
+/// Returns this node's Unix time.
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
 /// Returns this node's Unix time, in milliseconds.
 pub(crate) fn unix_millis() -> i64 {
-    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    millis(unix_time())
+}
+
+impl Db<'_> {
+    /// Returns the time of day: this node's, unless the cluster's wall clock contradicts it.
+    pub(crate) fn unix_time(&self) -> data::Result<Duration> {
+        let source = self.settings.source;
+        let agreed = source.unix_start();
+        let log_time = if agreed.is_some() { source.times()?.1 } else { Duration::ZERO };
+        let own = unix_time();
+        let corrected = nearest_agreed(own, log_time, agreed);
+        if corrected >= own {
+            return Ok(corrected);
+        }
+        // The replica's estimate of log time can be hours old, so only a reading proves that this clock is ahead.
+        let Some(reading) = (self.settings.read_clock)()? else { return Ok(own) };
+        Ok(nearest_agreed(unix_time(), source.times()?.1.max(reading.log_time), source.unix_start()))
+    }
+
+    /// Returns [`Db::unix_time`] in milliseconds.
+    pub(crate) fn unix_millis(&self) -> data::Result<i64> {
+        self.unix_time().map(millis)
+    }
+}
+
+/// Returns the nearest Unix time that the cluster's wall clock allows at `log_time`, or `own` if that is close enough.
+fn nearest_agreed(own: Duration, log_time: Duration, agreed: AgreedStart) -> Duration {
+    let Some((earliest, latest)) = agreed else { return own };
+    let [earliest, latest] = [earliest, latest].map(|start| start.saturating_add(millis(log_time)));
+    let nearest = millis(own).min(latest).max(earliest);
+    if nearest.abs_diff(millis(own)) <= DRIFT_MILLIS_MAX {
+        own
+    } else {
+        Duration::from_millis(nearest.max(0).unsigned_abs())
+    }
 }
 
 /// Returns whether a Unix time in milliseconds has passed, both on this node's clock and on the cluster's.
@@ -121,7 +162,11 @@ fn correction(own: i64, agreed: AgreedStart) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use coracle_kv::{Expiry, KeyRange, Revision, procedure::KeyCount, store::ScanPage};
+
     use super::*;
+    use crate::data::{Layout, Settings, source::Source};
 
     const HOUR: i64 = 3_600_000;
     const LOG_TIME: Duration = Duration::from_secs(100);
@@ -141,6 +186,61 @@ mod tests {
             let reading = ClockReading { log_time: LOG_TIME, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
             assert_eq!(clock.safe_log_start(LOG_TIME, Some(reading), Some(agreed)), agreed.0);
             assert_eq!(clock.unix_millis(LOG_TIME, Some(agreed)), agreed.0 + millis(LOG_TIME));
+        }
+    }
+
+    /// A replica without rows, with its estimate of log time and the log's agreed start.
+    struct Replica(Duration, (i64, i64));
+
+    impl Source for Replica {
+        fn get(&self, _: &Bytes) -> Result<Option<(Bytes, Revision)>, Error> {
+            Ok(None)
+        }
+
+        fn expiry(&self, _: &Bytes) -> Result<Option<Expiry>, Error> {
+            Ok(None)
+        }
+
+        fn lease_deadline(&self, _: &Bytes) -> Result<Option<Duration>, Error> {
+            Ok(None)
+        }
+
+        fn page(&self, _: &KeyRange, _: bool, _: usize) -> Result<ScanPage, Error> {
+            Ok(ScanPage::default())
+        }
+
+        fn key_count(&self, _: u32) -> Result<Option<KeyCount>, Error> {
+            Ok(None)
+        }
+
+        fn times(&self) -> Result<(Duration, Duration), Error> {
+            Ok((self.0, self.0))
+        }
+
+        fn unix_start(&self) -> AgreedStart {
+            Some(self.1)
+        }
+    }
+
+    #[test]
+    fn c41_time_of_day_follows_the_cluster_but_no_outdated_estimate() {
+        let log_time = Duration::from_secs(36_000);
+        // The cluster's lead, the replica's estimate, whether it can read the log clock, and the expected correction.
+        for (ahead, estimate, has_reading, expected) in [
+            (HOUR, log_time, false, HOUR),
+            (-HOUR, log_time, true, -HOUR),
+            (0, Duration::ZERO, true, 0),
+            (0, Duration::ZERO, false, 0),
+        ] {
+            let now = unix_millis();
+            let start = now - millis(log_time) + ahead;
+            let replica = Replica(estimate, (start - 3, start + 3));
+            let reading = ClockReading { log_time, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
+            let read_clock = &|| Ok(Some(reading).filter(|_| has_reading));
+            let clock = Clock::default();
+            let db = Db::new(Settings { read_clock, ..Settings::new(&replica, &clock, Layout::Versioned) }, 0);
+            let time = db.unix_millis().unwrap();
+            assert!(time.abs_diff(now + expected) < 600_000, "{ahead} {estimate:?} {has_reading}: {}", time - now);
         }
     }
 

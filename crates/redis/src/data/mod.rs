@@ -28,7 +28,7 @@ use coracle_kv::Error;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
-    clock::{Clock, ClockReading, RELATIVE_TTL_MAX, unix_millis},
+    clock::{Clock, ClockReading, RELATIVE_TTL_MAX, unix_millis, unix_time},
     collection::{Collection, LONG_NAMES, element_prefix, long_name_row, new_head},
     db::{Changes, Db, Event, Layout, Message, Settings},
     head::{Head, Kind},

@@ -11,7 +11,6 @@ use crate::{
     data::{
         Db, Result,
         stream::{Group, Stream},
-        unix_millis,
     },
     resp::Reply,
 };
@@ -104,7 +103,7 @@ pub(super) fn xgroup(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 fn create_consumer(db: &mut Db<'_>, stream: Stream, mut group: Group, name: &Bytes) -> Outcome {
     let is_new = group.consumer(db, name)?.is_none();
     if is_new {
-        group.see(db, &stream, name, unix_millis())?;
+        group.see(db, &stream, name, db.unix_millis()?)?;
         group.save(db, stream)?;
     }
     Ok(is_new.into())

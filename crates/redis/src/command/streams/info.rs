@@ -11,7 +11,6 @@ use crate::{
     data::{
         Db, Result,
         stream::{BATCH_LEN, Consumer, Group, Id, Stream},
-        unix_millis,
     },
     resp::Reply,
 };
@@ -94,7 +93,7 @@ fn groups(db: &mut Db<'_>, stream: &Stream) -> Outcome {
 
 fn consumers(db: &mut Db<'_>, stream: &Stream, name: &Bytes) -> Outcome {
     let group = stream.group(db, name)?.ok_or_else(|| no_group(stream.key(), name))?;
-    let now = unix_millis();
+    let now = db.unix_millis()?;
     let describe = |(name, Consumer { seen_at, active_at, pending })| {
         let since = |time: i64| Reply::Integer(if time < 0 { -1 } else { now.saturating_sub(time).max(0) });
         let times = [("idle", since(seen_at)), ("inactive", since(active_at))];

@@ -15,7 +15,6 @@ use crate::{
     data::{
         Db, Failure, Result,
         stream::{BATCH_LEN, Entry, Id, Retention, Stream},
-        unix_millis,
     },
     error::{self, SHOWN_BYTES},
     resp::Reply,
@@ -130,12 +129,12 @@ impl NewId {
         })
     }
 
-    fn after(self, last: Id) -> Result<Id> {
+    fn after(self, db: &Db<'_>, last: Id) -> Result<Id> {
         let Some(next) = last.next() else {
             return fail("ERR The stream has exhausted the last possible ID, unable to add more items");
         };
         match self {
-            NewId::Any => Ok(next.max(Id::new(unix_millis().unsigned_abs(), 0))),
+            NewId::Any => Ok(next.max(Id::new(db.unix_millis()?.unsigned_abs(), 0))),
             NewId::AtMillis(millis) if millis >= next.millis() => Ok(next.max(Id::new(millis, 0))),
             NewId::Exactly(id) if id >= next => Ok(id),
             _ => fail("ERR The ID specified in XADD is equal or smaller than the target stream top item"),
@@ -157,7 +156,7 @@ fn xadd(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         None if options.no_mkstream => return Ok(Reply::Null),
         None => Stream::create(db, key)?,
     };
-    let id = id.after(stream.meta.last_id)?;
+    let id = id.after(db, stream.meta.last_id)?;
     stream.append(db, id, pairs.as_flattened())?;
     db.notify(b't', "xadd", key);
     options.apply(db, &mut stream)?;

@@ -8,7 +8,6 @@ use crate::{
     data::{
         Db, Result,
         stream::{Group, Id, Pending, Stream},
-        unix_millis,
     },
     error, number,
     resp::Reply,
@@ -67,7 +66,7 @@ pub(super) fn xnack(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         if old.is_some() || is_forced && stream.contains(db, id)? {
             let deliveries = deliveries.unwrap_or_else(|| adjust(old.as_ref().map_or(0, |old| old.deliveries)));
             let pending = Pending { id, consumer: Bytes::new(), delivered_at: 0, deliveries };
-            db.without_events(|db| group.see(db, &stream, &pending.consumer, unix_millis()))?;
+            db.without_events(|db| group.see(db, &stream, &pending.consumer, db.unix_millis()?))?;
             group.assign(db, &pending, old.as_ref().map(|old| &old.consumer))?;
             released += 1;
         }
@@ -92,7 +91,7 @@ pub(super) fn xpending(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let consumer = args.next();
     let (_, group) = require(db, key, name)?;
     let mut scan = group.scan_pending(consumer, ids, false, count);
-    let now = unix_millis();
+    let now = db.unix_millis()?;
     let mut found = Vec::new();
     while (found.len() as u64) < count
         && let Some(pending) = scan.next(db)?
@@ -145,10 +144,10 @@ enum Claimed {
 
 impl<'a> Claim<'a> {
     /// Consumes the consumer and the minimum idle time.
-    fn parse(args: &mut Arguments<'a>, invalid_time: &'static str) -> Result<Claim<'a>> {
+    fn parse(db: &Db<'_>, args: &mut Arguments<'a>, invalid_time: &'static str) -> Result<Claim<'a>> {
         let consumer = args.word()?;
         let min_idle = args.integer_or(invalid_time)?;
-        let now = unix_millis();
+        let now = db.unix_millis()?;
         Ok(Claim { consumer, now, min_idle, delivered_at: now, deliveries: None, just_id: false })
     }
 
@@ -185,7 +184,7 @@ impl<'a> Claim<'a> {
 
 pub(super) fn xclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let (stream, mut group) = require(db, args.word()?, args.word()?)?;
-    let mut claim = Claim::parse(&mut args, "ERR Invalid min-idle-time argument for XCLAIM")?;
+    let mut claim = Claim::parse(db, &mut args, "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<Id> = args.peek().iter().map_while(|word| Id::parse(word, 0)).collect();
     args.take(ids.len())?;
     let mut is_forced = false;
@@ -230,7 +229,7 @@ pub(super) fn xclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 pub(super) fn xautoclaim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let key = args.word()?;
     let name = args.word()?;
-    let mut claim = Claim::parse(&mut args, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
+    let mut claim = Claim::parse(db, &mut args, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
     let ids = interval(args.word()?, b"+")?;
     let mut count = 100;
     while let Some(option) = args.option() {

@@ -10,7 +10,6 @@ use crate::{
     data::{
         Db, Failure, Kind, Result,
         stream::{Group, Id, Pending, Stream},
-        unix_millis,
     },
     error,
     resp::Reply,
@@ -159,7 +158,7 @@ impl<'a> Read<'a> {
         let entries = stream.range(db, start..=Id::MAX, false, self.count)?;
         let Some(last) = entries.last() else { return Ok(None) };
         group.advance(db, stream, entries.len() as u64, last.id)?;
-        let now = unix_millis();
+        let now = db.unix_millis()?;
         let has_pending = group.state.pending > 0;
         group.see(db, stream, consumer, now)?;
         group.set_active(consumer, now);
@@ -176,7 +175,7 @@ impl<'a> Read<'a> {
 
     /// Delivers a consumer's pending entries again.
     fn redeliver(&self, db: &mut Db<'_>, stream: &Stream, group: &mut Group, consumer: &Bytes, start: Id) -> Outcome {
-        let now = unix_millis();
+        let now = db.unix_millis()?;
         let mut entries = Vec::new();
         group.see(db, stream, consumer, now)?;
         let mut scan = group.scan_pending(Some(consumer), start..=Id::MAX, false, self.count);
