@@ -32,8 +32,8 @@ pub struct Options {
     /// Time that a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals.
     /// Default: 1 s.
     pub timeout: Duration,
-    /// Whether to join on a Redis server that has no append-only file, or denies `INFO`. If it restarts, no process
-    /// cleans up after the incarnations that it knew. Default: `false`.
+    /// Whether to join on a Redis server that does not sync every write, or denies `INFO` or `CONFIG GET`. If it
+    /// crashes, no process cleans up after the incarnations that it forgets. Default: `false`.
     pub allow_weaker_durability: bool,
 }
 

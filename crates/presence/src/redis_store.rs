@@ -1,9 +1,9 @@
 //! The Redis store, in which a single script executes all requests.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
-use redis::{Client, ConnectionAddr, ErrorKind, InfoDict, RedisError, RedisResult};
+use redis::{Client, Cmd, ConnectionAddr, ErrorKind, FromRedisValue, InfoDict, RedisError, RedisResult};
 use tokio::task::spawn_blocking;
 
 use crate::{
@@ -124,23 +124,28 @@ impl Server {
 
     /// Refuses a server that can forget incarnations and deaths, which would then never be cleaned up.
     fn check_durability(&self, connection: &mut Connection) -> RedisResult<()> {
-        let info = match redis::cmd("INFO").query(&mut connection.inner) {
-            // The command is denied, or has been renamed.
-            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => InfoDict::new(""),
-            info => info?,
-        };
+        let info = query_if_allowed(connection, &redis::cmd("INFO"))?.unwrap_or_else(|| InfoDict::new(""));
         let refuse = |problem: String| Err((ErrorKind::InvalidClientConfig, "unsafe settings", problem).into());
         let policy: String = info.get("maxmemory_policy").unwrap_or_default();
         if policy.starts_with("allkeys-") && info.get::<u64>("maxmemory") != Some(0) {
             return refuse(format!("its maxmemory-policy is {policy}, expected noeviction or a volatile policy"));
         }
+        if self.allow_weaker_durability {
+            return Ok(());
+        }
+        let syncs: Option<HashMap<String, String>> =
+            query_if_allowed(connection, redis::cmd("CONFIG").arg("GET").arg("*appendfsync*"))?;
+        let is = |name: &str, value: &str| syncs.as_ref().and_then(|all| all.get(name)).is_some_and(|it| it == value);
         let problem = match info.get::<u8>("aof_enabled") {
-            _ if self.allow_weaker_durability => return Ok(()),
-            Some(1) => return Ok(()),
-            Some(_) => "it has no append-only file, so a restart would lose deaths; enable and save `appendonly yes`",
             None => "it does not show whether it has an append-only file; allow INFO",
+            Some(0) => "it has no append-only file, so a restart would lose deaths; enable and save `appendonly yes`",
+            _ if syncs.is_none() => "it does not show whether it syncs its writes; allow CONFIG GET",
+            _ if is("appendfsync", "always") && is("no-appendfsync-on-rewrite", "no") => return Ok(()),
+            _ => {
+                "a crash would lose its last writes; set and save `appendfsync always` and `no-appendfsync-on-rewrite no`"
+            }
         };
-        refuse(format!("{problem}, or set Options::allow_weaker_durability or --allow-weaker-durability"))
+        refuse(format!("{problem}, or allow weaker durability (--allow-weaker-durability, or the option of that name)"))
     }
 
     fn send(&self, connection: &mut Connection, arguments: &[String]) -> RedisResult<RawReply> {
@@ -148,6 +153,14 @@ impl Server {
         command.arg(&connection.script).arg(self.keys.len()).arg(&self.keys[..]);
         let timeout = u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX);
         command.arg(timeout).arg(arguments).query(&mut connection.inner)
+    }
+}
+
+/// Returns a command's reply, or `None` if the command is denied or has been renamed.
+fn query_if_allowed<T: FromRedisValue>(connection: &mut Connection, command: &Cmd) -> RedisResult<Option<T>> {
+    match command.query(&mut connection.inner) {
+        Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => Ok(None),
+        reply => reply.map(Some),
     }
 }
 
@@ -220,7 +233,9 @@ fn parse_change(line: &str) -> Option<Event> {
 }
 
 fn classify(address: &ConnectionAddr, error: &RedisError) -> Error {
-    let text = format!("Redis at {address}: {error}");
+    // The library's text for our own refusals includes Rust debug output.
+    let detail = error.detail().filter(|_| error.kind() == ErrorKind::InvalidClientConfig);
+    let text = format!("Redis at {address}: {}", detail.map_or_else(|| error.to_string(), str::to_owned));
     let is_refusal = matches!(error.kind(), ErrorKind::AuthenticationFailed | ErrorKind::InvalidClientConfig)
         || error.code().is_some_and(|code| REFUSALS.contains(&code));
     if is_refusal { Error::Refused(text) } else { Error::Unavailable(text) }

@@ -290,7 +290,10 @@ async fn redis_server_that_can_lose_deaths_is_refused() {
     // The setting, a part of the error, and whether weaker durability accepts it.
     for (change, cause, is_allowed) in [
         ("CONFIG SET appendonly no", "no append-only file", true),
+        ("CONFIG SET appendfsync everysec", "appendfsync always", true),
+        ("CONFIG SET no-appendfsync-on-rewrite yes", "no-appendfsync-on-rewrite no", true),
         ("ACL SETUSER default -info", "allow INFO", true),
+        ("ACL SETUSER default -config", "allow CONFIG GET", true),
         ("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru", "allkeys-lru", false),
     ] {
         let redis = Redis::start();
@@ -330,7 +333,7 @@ fn heartbeats_on_a_redis_server_without_an_append_only_file_need_the_flag() {
     redis.command(&["CONFIG", "SET", "appendonly", "no"]).unwrap();
     let beat = ["presence", "beat", "a", "--dead-after", "20s", "--redis", &redis.url("unused")];
     let refused = coracle(beat).stderr_has(&["--allow-weaker-durability"]);
-    assert_ne!(refused.code, Some(0));
+    assert!(refused.code != Some(0) && !refused.stderr.contains("InvalidClientConfig"), "{refused:?}");
     let mut accepted =
         Command::new(binary()).args(beat).arg("--allow-weaker-durability").stdout(Stdio::piped()).spawn().unwrap();
     let line = BufReader::new(accepted.stdout.take().unwrap()).lines().next();

@@ -49,7 +49,7 @@ pub(crate) enum PresenceCommand {
         /// Leave when standard input closes, so that the command does not outlive its parent process
         #[arg(long)]
         exit_with_stdin: bool,
-        /// Accept a Redis server without an append-only file, which loses deaths when it restarts
+        /// Accept a Redis server that does not sync every write, and can lose deaths when it crashes
         #[arg(long, requires = "redis")]
         allow_weaker_durability: bool,
     },
