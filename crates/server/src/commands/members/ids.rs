@@ -10,6 +10,9 @@ use crate::common::{
     node_state::id,
 };
 
+/// Length from which an ID prefix is unlikely to match a name by chance.
+const PREFIX_LEN_MIN: usize = 4;
+
 /// Member names by ID.
 pub(super) type Names = BTreeMap<u64, String>;
 
@@ -48,9 +51,9 @@ fn select(members: &[pb::Member], names: &Names, wanted: &str) -> Outcome<u64> {
     };
     let found: Vec<u64> = members.iter().map(|member| member.node_id).filter(matches).collect();
     let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    // Next to `db2`, `db1` is more likely a former member's name than another member's ID prefix. Longer names are
-    // unlikely to match by chance.
-    let looks_like_name = wanted.len() <= 3 && names.values().any(|name| name.len() == wanted.len() && is_hex(name));
+    // `db1`, or `db01` next to `db02`, is more likely a former member's name than another member's ID prefix.
+    let looks_like_name =
+        wanted.len() < PREFIX_LEN_MIN || names.values().any(|name| name.len() == wanted.len() && is_hex(name));
     match found[..] {
         [node] if looks_like_name && !names.get(&node).is_some_and(|name| name.eq_ignore_ascii_case(wanted)) => {
             Err(Failure::new(Code::Usage, format!("no member is named {wanted}, although an ID starts with it"))
@@ -83,17 +86,20 @@ mod tests {
         let members = ids.map(|node_id| pb::Member { node_id, ..Default::default() });
         let names = ids.into_iter().zip(["twin", "twin", "Oak", "db1"].map(str::to_owned)).collect();
         let find = |wanted| select(&members, &names, wanted);
-        assert_eq!(["7F3a", "7f3b000000000000", "oak", "0"].map(find), ids.map(Ok));
+        assert_eq!(["7F3a", "7f3b000000000000", "oak", "0123"].map(find), ids.map(Ok));
         for (wanted, code, part) in [
             ("7f", Code::Usage, "7f3b000000000000"),
             ("twin", Code::Usage, "7f3a000000000000 (twin), 7f3b000000000000 (twin)"),
             ("db1", Code::Usage, "db12000000000000 (Oak), 0123000000000000 (db1)"),
             ("012", Code::Usage, "whole ID: 0123000000000000"),
+            ("0", Code::Usage, "whole ID: 0123000000000000"),
             ("9", Code::NotFound, "coracle members"),
             ("oa", Code::Usage, "coracle members"),
         ] {
             let failure = find(wanted).unwrap_err();
             assert!(failure.code == code && failure.to_string().contains(part), "{failure}");
         }
+        let numbered = Names::from([(ids[0], "db13".to_owned())]);
+        assert!(select(&members, &numbered, "db12").is_err());
     }
 }
