@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -54,6 +55,8 @@ pub(crate) struct SharedNodeState {
     pub(crate) moves: Moves,
     /// Rate limits log lines about moved members and copies.
     pub(crate) moved_log: LogLimit,
+    /// Rate limits audit events about refused joins.
+    pub(crate) refused_log: LogLimit,
     /// Notified when a member record needs attention, which wakes a hibernating group's background task.
     pub(crate) record_work: Notify,
     pub(crate) replacements: Replacements,
@@ -160,6 +163,7 @@ impl SharedNodeState {
             meter: Meter::default(),
             moves: Moves::default(),
             moved_log: LogLimit::new(1, LOG_INTERVAL),
+            refused_log: LogLimit::new(60, Duration::from_secs(60)),
             record_work: Notify::new(),
             replacements: Replacements::default(),
             state_questions: StateQuestions::default(),

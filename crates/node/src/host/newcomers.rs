@@ -20,7 +20,14 @@ impl Listener {
     pub(super) fn turn_away(&self, hosted: &HostedGroup, status: &Status, node: &NodeRecord) -> Option<JoinAnswer> {
         let is_member = (status.membership.node(node.id))
             .is_some_and(|known| known.incarnation == node.incarnation && known.role != MemberRole::Retiring);
-        if self.is_trusted || is_member { None } else { self.check_users(hosted) }
+        let answer = if self.is_trusted || is_member { None } else { self.check_users(hosted) };
+        if matches!(answer, Some(JoinAnswer::Refused(_)))
+            && let Some(suppressed) = hosted.state.refused_log.permit()
+        {
+            let addresses = node.addresses.join(",");
+            tracing::warn!(target: "coracle::audit", member = %node.id, addresses, suppressed, "join refused");
+        }
+        answer
     }
 
     /// Returns an answer unless the group is known to have no users.

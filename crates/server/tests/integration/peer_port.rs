@@ -1,6 +1,12 @@
 //! Access to a cluster's data through its peer port, in the server and embedded.
 
-use std::{path::Path, process::Stdio, thread, time::Duration};
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::Stdio,
+    thread,
+    time::Duration,
+};
 
 use coracle::{
     BuildError, Builder, Groups, JoinRefusal, JoinRole, MemoryNetwork, Node, StartError,
@@ -184,8 +190,10 @@ fn c01_refused_node_is_added_by_the_commands_that_it_prints() {
     let folder = Folder::new();
     let token = folder.path("ada.token");
     let [first, second] = [(); 2].map(|()| address(ports::free(), ""));
-    let options = ["--api", "127.0.0.1:0", "--exit-with-stdin", "--log-level", "error", "--storage"];
-    let member = Served::spawn(coracle(&["serve", &first]).args(options).arg("memory:"));
+    let options =
+        ["--api", "127.0.0.1:0", "--exit-with-stdin", "--log-level", "error,coracle::audit=warn", "--storage"];
+    let log = File::create(folder.path("log")).unwrap();
+    let member = Served::spawn(coracle(&["serve", &first]).args(options).arg("memory:").stderr(log));
     member.ok(&["user", "add", "ada", "--role", "admin", "--output", &token]);
 
     let mut joining = coracle(&["serve", &second, "--join", &first, "--learner", "--replace-wiped"]);
@@ -195,6 +203,7 @@ fn c01_refused_node_is_added_by_the_commands_that_it_prints() {
     let refused = child.wait_with_output().unwrap();
     let message = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(77) && message.contains("the cluster has users"), "{message}");
+    wait_until("the audit event", || fs::read_to_string(folder.path("log")).unwrap().contains("join refused"));
 
     let steps = message.lines().filter_map(|line| line.strip_prefix("  coracle "));
     let steps: Vec<Vec<&str>> = steps.map(|step| step.split(' ').map(|it| it.trim_matches('\'')).collect()).collect();
