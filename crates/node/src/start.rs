@@ -203,7 +203,9 @@ pub(crate) async fn start_group(
 
 fn log_refusal(error: &StartError) {
     match error {
-        StartError::Refused(refusal @ FoundingRefusal::OtherCluster { .. }) => {
+        StartError::Refused(
+            refusal @ (FoundingRefusal::OtherCluster { .. } | FoundingRefusal::FormerClusterRuns { .. }),
+        ) => {
             tracing::error!(%refusal, "cannot start")
         }
         StartError::Refused(refusal) => tracing::error!(%refusal, "cannot bootstrap a cluster"),

@@ -139,6 +139,16 @@ pub enum FoundingRefusal {
         /// ID of its cluster.
         cluster: ClusterId,
     },
+    /// The node's data was recovered from a cluster that still has a quorum, so both would accept writes.
+    #[error(
+        "this node's data was recovered from cluster {cluster}, which still has a quorum, including {address}; join it with empty storage, or stop its members"
+    )]
+    FormerClusterRuns {
+        /// Address of a running member.
+        address: String,
+        /// ID of that cluster.
+        cluster: ClusterId,
+    },
     /// A peer is configured with a different cluster name.
     #[error("cluster name mismatch: the node at {address} belongs to \"{theirs}\", this node to \"{ours}\"")]
     ClusterName {

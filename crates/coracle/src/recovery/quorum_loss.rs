@@ -9,7 +9,7 @@
 
 use std::time::SystemTime;
 
-use coracle_core::{ClusterId, Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, Membership, Term};
 use coracle_level::machine::BackupCopy;
 use coracle_node::{Configuration, internal::lost_writes, machine_record, record_recovery};
 use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
@@ -38,8 +38,8 @@ pub(super) struct Survivor {
     owner: MachineId,
     machine: Box<dyn StateMachine>,
     is_custom: bool,
-    /// The cluster that has lost its quorum.
-    former: Option<ClusterId>,
+    /// The last membership of the cluster that has lost its quorum.
+    former: Option<Membership>,
     found: RecoveredLog,
     /// The last entry to keep.
     end: Index,
@@ -62,7 +62,8 @@ pub(super) fn load_survivor(
     if let Some(mark) = lost_writes::find(&*store)?.filter(|_| !accepts_data_loss) {
         return Err(RecoveryError::LostWrites { place: mark.place });
     }
-    let former = memberships(&before).next().map(|membership| membership.cluster);
+    let cluster = memberships(&before).next().map(|first| first.cluster);
+    let former = memberships(&before).filter(|membership| Some(membership.cluster) == cluster).last().cloned();
     let owner = check_owner(target, group, custom.as_deref_mut())?;
     let is_custom = custom.is_some();
     let mut machine = match custom {
@@ -143,7 +144,7 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
     };
     log.write(&[machine_record(group, owner.clone()), marked])?;
     if let Some(former) = former {
-        record_recovery(&*log, group, former)?;
+        record_recovery(&*log, group, &former)?;
     }
     apply_log(&*log, group, &mut *machine, index)?;
     // This replica is the whole new cluster, so it can confirm its own skips (C20).

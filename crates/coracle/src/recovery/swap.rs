@@ -79,12 +79,12 @@ impl DirectorySwap {
     pub fn run(&self, mut node: StoppedNode, revision: Option<Revision>) -> Result<RestoredCluster, RecoveryError> {
         let url = StorageUrl::of_directory(&self.path)?;
         let target = if self.is_inside() { &self.new } else { &self.old };
-        let former = node.membership().map(|membership| membership.cluster);
+        let former = node.membership().cloned();
         let name = node.identity().cluster_name.clone();
         let new = relocated(&url, target);
         let restored = restore_at(&new, &StoreOptions::default(), &name, &mut node.backup()?, revision)?;
         if let Some(former) = former {
-            record_recovery(&*open_store_with(&new, &StoreOptions::default())?.log(), GROUP, former)?;
+            record_recovery(&*open_store_with(&new, &StoreOptions::default())?.log(), GROUP, &former)?;
         }
         // The lock is released once the store has completed its writes. Taking it then keeps other processes from
         // starting in between.

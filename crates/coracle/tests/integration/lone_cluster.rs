@@ -237,6 +237,35 @@ async fn c02_recovered_node_runs_beside_the_survivors_of_its_former_cluster() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn c02_recovered_node_does_not_start_while_its_former_cluster_has_a_quorum() {
+    for is_in_place in [true, false] {
+        let site = Site::new();
+        let first = start(site.node(1)).await;
+        let [second, third] = [site.join(2).await, site.join(3).await];
+        first.db().put("trial", "1").await.unwrap();
+        let former = first.status().cluster.unwrap();
+        first.shutdown().await;
+        if is_in_place {
+            Recovery::open(&site.url(1), &StoreOptions::default()).unwrap().recover(1).unwrap();
+        } else {
+            DirectorySwap::new(site.directory(1)).run(open_node(&site.url(1)).unwrap(), None).unwrap();
+        }
+        let refused = refusal(site.node(1)).await;
+        assert!(
+            matches!(refused, FoundingRefusal::FormerClusterRuns { cluster, .. } if cluster == former),
+            "{refused}"
+        );
+
+        third.shutdown().await;
+        let first = start(site.node(1)).await;
+        assert_eq!(get(&first.db(), "trial").await.as_deref(), Some("1"));
+        for node in [first, second] {
+            node.shutdown().await;
+        }
+    }
+}
+
 /// Returns the two members that are left after the first node's directory was deleted.
 async fn cluster_without_its_first_node(site: &Site) -> [Node; 2] {
     let first = start(site.node(1)).await;

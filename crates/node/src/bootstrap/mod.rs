@@ -168,15 +168,16 @@ async fn check_options(
     restored: &Restored,
 ) -> Result<(), StartError> {
     let own = state.own();
-    state.lone.restarted(restored.origin, own, &options.founding);
+    state.lone.restarted(restored.origin.clone(), own, &options.founding);
     let is_lone = restored.origin != Origin::Settled && restored.latest.nodes.len() == 1;
     let listed = if is_lone { options.founding.listed_besides(own) } else { Vec::new() };
-    let (joinable, unrivalled) = tokio::join!(
+    let (joinable, unrivalled, succeeds_former) = tokio::join!(
         join_cluster::check_own_cluster(options, own, &process.transport, restored),
         rivals::check(state, &process.transport, listed, restored.cluster),
+        rivals::check_former(state, &process.transport, restored.origin.former().filter(|_| is_lone)),
     );
     joinable?;
-    Ok(unrivalled?)
+    Ok(unrivalled.and(succeeds_former)?)
 }
 
 /// Bootstraps or joins a cluster with an empty store.
@@ -277,8 +278,9 @@ async fn complete_formation(
     let own = state.own().clone();
     let machine = state.bootstrap.machine.clone();
     let origin = if membership.nodes.len() == 1 { state.bootstrap.origin_if_alone() } else { Origin::Settled };
+    let stored = origin.clone();
     resources
-        .blocking(move |resources| Ok(persist::persist_first_entry(resources, &own, &data, cluster, machine, origin)?))
+        .blocking(move |resources| Ok(persist::persist_first_entry(resources, &own, &data, cluster, machine, stored)?))
         .await?;
     state.lone.bootstrapped(origin, state.own());
     state.set_peers(records(membership));

@@ -69,11 +69,11 @@ pub(super) fn restore(
         recovered = log.recover(own.group, 0)?;
     }
     let cluster = restore_cluster(resources, own, &recovered)?;
-    let origin = side.origin.filter(|origin| *origin != Origin::Restoring);
+    let origin = side.origin.clone().filter(|origin| *origin != Origin::Restoring);
     let origin = origin.unwrap_or_else(|| infer_origin(own.id, &side, &recovered));
     // Record nothing if the owner is unknown: a wrong record would lock out the right state machine.
     let SideLog { first, addresses, .. } =
-        complete_side_log(&*log, own, &recovered, &side, owner.map(|_| machine.clone()), origin)?;
+        complete_side_log(&*log, own, &recovered, &side, owner.map(|_| machine.clone()), origin.clone())?;
     let membership = membership_state(own.id, own.incarnation, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     let contradicted_by = side.contradicted_by(cluster);

@@ -1,15 +1,15 @@
-//! Looks for other clusters among the listed peers of a node that is its cluster's only member (C2).
+//! Looks for other clusters among the listed and former peers of a node that is its cluster's only member (C2).
 
 use std::{sync::Arc, time::Duration};
 
-use coracle_core::{ClusterId, MemberRole, Withdrawal};
+use coracle_core::{ClusterId, MemberRole, Membership, Withdrawal};
 use coracle_replica::{Answer, FoundingRefusal};
-use coracle_transport::{Address, Transport};
+use coracle_transport::{Address, Introduction, Transport};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
     bootstrap::moved::{START_CHECK_MAX, ask_all, question_for},
-    cluster::{background::Background, lone::Origin, shared_state::SharedNodeState},
+    cluster::{background::Background, shared_state::SharedNodeState},
     inbox::Control,
 };
 
@@ -45,6 +45,34 @@ pub(super) async fn check(
     Ok(())
 }
 
+/// Refuses to start on recovered data while a quorum of its `former` cluster is running.
+pub(super) async fn check_former(
+    state: &SharedNodeState,
+    transport: &Arc<dyn Transport>,
+    former: Option<Membership>,
+) -> Result<(), FoundingRefusal> {
+    let Some(former) = former else { return Ok(()) };
+    let own = state.own();
+    let question = question_for(own, &own.record(MemberRole::Voter), own.addresses.clone());
+    let others = former.nodes.iter().flat_map(|node| Introduction::parse_addresses(&node.addresses));
+    let mut questions = ask_all(transport, &question, others.filter(|it| !own.addresses.contains(&it.to_string())));
+    let deadline = Instant::now() + START_CHECK_MAX;
+    let mut running = Vec::new();
+    while let Ok(Some(answered)) = timeout_at(deadline, questions.join_next()).await {
+        let Ok((address, Ok(answer))) = answered else { continue };
+        if answer.state.cluster() == Some(former.cluster) && !running.contains(&answer.id) {
+            running.push(answer.id);
+            if former.is_quorum(&running) {
+                return Err(FoundingRefusal::FormerClusterRuns {
+                    address: address.to_string(),
+                    cluster: former.cluster,
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
 fn rival(state: &SharedNodeState, ours: ClusterId, answer: &Answer) -> Option<Rival> {
     let own = state.own();
     if answer.id == own.id {
@@ -52,7 +80,7 @@ fn rival(state: &SharedNodeState, ours: ClusterId, answer: &Answer) -> Option<Ri
     }
     let theirs = answer.state.cluster().filter(|theirs| *theirs != ours)?;
     // The survivors have no quorum, and run until an operator replaces them.
-    (state.lone.origin() != Origin::Recovered { former: theirs }).then_some(Rival::OtherCluster(theirs))
+    state.lone.origin().former().is_none_or(|former| former.cluster != theirs).then_some(Rival::OtherCluster(theirs))
 }
 
 impl Background {

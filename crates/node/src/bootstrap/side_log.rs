@@ -5,7 +5,9 @@
 //! Any entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
 use bytes::Bytes;
-use coracle_core::{ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, NodeId, Term};
+use coracle_core::{
+    ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Term,
+};
 use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 use serde::{Deserialize, Serialize};
@@ -66,13 +68,13 @@ pub(crate) fn record(log: &dyn LogStore, group: GroupId, contradiction: Contradi
     log.write(&[SideLog { contradiction: Some(contradiction), ..SideLog::read(log, group)? }.batch(group)])
 }
 
-/// Records that a group's cluster was recovered from the data of a member of `former`. Its node then starts although
-/// other survivors are still running at the addresses of its listed peers.
+/// Records that a group's cluster was recovered from the data of a member of `former`. Its node then starts beside
+/// other survivors, unless they form a quorum.
 ///
 /// # Errors
 /// Fails if the log cannot be read or written.
-pub fn record_recovery(log: &dyn LogStore, group: GroupId, former: ClusterId) -> Result<(), StorageError> {
-    record_origin(log, group, Origin::Recovered { former })
+pub fn record_recovery(log: &dyn LogStore, group: GroupId, former: &Membership) -> Result<(), StorageError> {
+    record_origin(log, group, Origin::Recovered { former: former.encode() })
 }
 
 /// Returns whether a restore into a group with an empty log has begun, and has not reported a failure.
@@ -159,7 +161,7 @@ impl SideLog {
         let first = self.first.clone().filter(|_| has_room).map(|data| Entry { kind: EntryKind::Membership, data });
         let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
         let no_op = |data| Entry { kind: EntryKind::Noop, data };
-        let origin = self.origin.filter(|_| self.has_room_for_origin()).map(|it| it.encode());
+        let origin = self.origin.as_ref().filter(|_| self.has_room_for_origin()).map(|it| it.encode());
         let no_ops = [origin, self.contradiction.map(|it| it.encode()), self.deletion.map(|it| it.encode())];
         let mut entries: Vec<Entry> = first.into_iter().chain(machine).collect();
         let no_ops = no_ops.into_iter().flatten().map(no_op);
@@ -200,10 +202,10 @@ mod tests {
     fn c26_older_versions_ignore_the_origin() {
         let log = MemoryStore::new().log();
         let group = GroupId(1);
-        let recovered = Origin::Recovered { former: ClusterId(7) };
+        let recovered = Origin::Recovered { former: Membership::of_voters([NodeId(7)]).encode() };
         for origin in [Origin::Settled, Origin::Unasked, Origin::Requested, recovered, Origin::Restoring] {
             let written = SideLog {
-                first: Some(coracle_core::Membership::of_voters([NodeId(1)]).encode()),
+                first: Some(Membership::of_voters([NodeId(1)]).encode()),
                 machine: Some(machine()),
                 origin: Some(origin),
                 addresses: AddressHistory::default().with(&founder(1, 1)),

@@ -8,7 +8,8 @@ use std::{
     },
 };
 
-use coracle_core::{ClusterId, Index, NodeId, Status, Withdrawal};
+use bytes::Bytes;
+use coracle_core::{Index, Membership, NodeId, Status, Withdrawal};
 use coracle_replica::{Founder, Wire};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::options::BootstrapMode;
 
 /// The way a node's cluster came to exist, as far as that still matters. The side log stores it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
     /// The cluster has had several members, or an operator has excluded the node's peers.
     Settled,
@@ -24,13 +25,21 @@ pub(crate) enum Origin {
     Unasked,
     /// The node is alone after an operator's request or a restore, or an older version has left no record.
     Requested,
-    /// The node is alone after a recovery. Survivors of the former cluster may still be running.
-    Recovered { former: ClusterId },
+    /// The node is alone after a recovery. Some of the former cluster's members, encoded here, may still be running.
+    Recovered { former: Bytes },
     /// A restore has begun. It is complete once the group has a log.
     Restoring,
 }
 
 impl Wire for Origin {}
+
+impl Origin {
+    /// Returns the last known membership of the cluster from which the node's data was recovered.
+    pub(crate) fn former(&self) -> Option<Membership> {
+        let Origin::Recovered { former } = self else { return None };
+        Membership::decode(former.clone()).ok()
+    }
+}
 
 /// The guards of a cluster that is not [settled](Origin::Settled).
 #[derive(Default)]
@@ -83,7 +92,7 @@ impl LoneCluster {
     }
 
     pub(crate) fn origin(&self) -> Origin {
-        self.unsettled.lock().as_ref().map_or(Origin::Settled, |it| it.origin)
+        self.unsettled.lock().as_ref().map_or(Origin::Settled, |it| it.origin.clone())
     }
 
     /// Records which node has answered at a listed address. The list may name a node by an alias.

@@ -296,7 +296,9 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
             ),
             vec![args.written.command(&WAYS, &["--join", address])],
         ),
-        FoundingRefusal::OtherCluster { address, .. } => separate_clusters(args, address),
+        FoundingRefusal::OtherCluster { address, .. } | FoundingRefusal::FormerClusterRuns { address, .. } => {
+            separate_clusters(args, address)
+        }
         FoundingRefusal::Wiped { member } => wiped(args, *member),
         FoundingRefusal::ClusterName { theirs, .. } => cluster_name(args, theirs),
         FoundingRefusal::ListsDisagree { theirs, .. } => (
