@@ -89,22 +89,24 @@ impl ClusterArgs {
     /// Reads the user's credentials, if any.
     pub(crate) fn credentials(&self) -> Outcome<Option<Credentials>> {
         let Some(file) = &self.credentials else { return Ok(None) };
-        let text = input::line(file).map_err(|failure| {
-            let failure = match file.metadata() {
-                // The name may be the secret itself.
-                Err(error) if file != Path::new("-") => {
-                    let is_variable = std::env::var_os(CREDENTIALS_VARIABLE).is_some_and(|value| value == **file);
-                    let source = if is_variable { CREDENTIALS_VARIABLE } else { "--credentials" };
-                    Failure::io(format_args!("could not open the file in {source}"), &error)
-                }
-                _ => failure,
-            };
+        let is_variable = std::env::var_os(CREDENTIALS_VARIABLE).is_some_and(|value| value == **file);
+        let source = if is_variable { CREDENTIALS_VARIABLE } else { "--credentials" };
+        let text = check_secret_file(file, &format!("the file in {source}")).and_then(|()| input::line(file));
+        let text = text.map_err(|failure| {
             failure.hint("--credentials takes a file containing a token or USER:PASSWORD. If all credentials are lost, see `coracle user recover --help`.")
         })?;
         Ok(Some(match text.split_once(':') {
             Some((user, password)) => Credentials::Password { user: user.to_owned(), password: password.to_owned() },
             None => Credentials::Token(text),
         }))
+    }
+}
+
+/// Checks that a file exists. The failure names it by `description`, because the name may be the secret itself.
+fn check_secret_file(file: &Path, description: &str) -> Outcome {
+    match file.metadata() {
+        Err(error) if file != Path::new("-") => Err(Failure::io(format_args!("could not open {description}"), &error)),
+        _ => Ok(()),
     }
 }
 
@@ -134,14 +136,16 @@ impl ClientTlsArgs {
     /// Reads the CA certificate, the client certificate and its key.
     pub(crate) fn files(&self) -> Outcome<[Option<bytes::Bytes>; 3]> {
         // The `serve` variables must not apply here, because many nodes have certificates but no client TLS.
-        let read = |option: &Option<PathBuf>, variable: &str| {
+        let path = |option: &Option<PathBuf>, variable: &str| {
             let variable = || std::env::var_os(variable).filter(|file| !file.is_empty()).map(PathBuf::from);
-            let file = option.clone().or_else(variable);
-            file.map(|file| input::file(&file, ClientTlsArgs::FILE_BYTES_MAX).map(input::without_mark)).transpose()
+            option.clone().or_else(variable)
         };
-        let ca = read(&self.tls_ca, CA_VARIABLE)?;
-        let certificate = read(&self.tls_cert, "CORACLE_CLIENT_TLS_CERT")?;
-        let key = read(&self.tls_key, "CORACLE_CLIENT_TLS_KEY")?;
+        let read = |file: PathBuf| input::file(&file, ClientTlsArgs::FILE_BYTES_MAX).map(input::without_mark);
+        let ca = path(&self.tls_ca, CA_VARIABLE).map(read).transpose()?;
+        let certificate = path(&self.tls_cert, "CORACLE_CLIENT_TLS_CERT").map(read).transpose()?;
+        let key = path(&self.tls_key, "CORACLE_CLIENT_TLS_KEY");
+        let key =
+            key.map(|file| check_secret_file(&file, "the private key file").and_then(|()| read(file))).transpose()?;
         Ok([ca, certificate, key])
     }
 

@@ -5,6 +5,7 @@ use std::{fmt, process::ExitCode};
 use coracle::{
     BuildError, FoundingRefusal, JoinRefusal, StartError,
     client::{ClusterError, Refusal, RefusalKind},
+    core::RejectReason,
     level::{Error, internal::needs_later_format},
     storage::StorageError,
 };
@@ -86,7 +87,8 @@ impl Failure {
 
     /// Prints the message, if there is one, to standard error as text or JSON, and returns the exit code.
     pub(crate) fn report(&self, is_json: bool) -> ExitCode {
-        let hide = |text: &str| crate::common::secrets::hide_logins(text, std::env::args_os());
+        let given = || std::env::args_os().chain(std::env::vars_os().map(|(_, value)| value));
+        let hide = |text: &str| crate::common::secrets::hide_logins(text, given());
         if is_json && !self.message.is_empty() {
             let error = hide(&self.message);
             let hint = self.hint.as_deref().map(hide);
@@ -118,6 +120,8 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let failure = Failure::new(code(&error), error.to_string());
         match &error {
+            // The reason names its own remedy.
+            Error::Unavailable(reason) if reason.contains(&RejectReason::PeersMissing.to_string()) => failure,
             Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => failure.hint(
                 "A majority of the nodes must be up and connected; check with `coracle status`. Make sure --endpoints lists their client addresses (port 9590 by default), or raise --timeout to wait longer.",
             ),
@@ -127,6 +131,9 @@ impl From<Error> for Failure {
             Error::SnapshotGone(_) => failure.hint(
                 "With --revision, choose one that `coracle history` lists as readable. Otherwise retry, or use `coracle scan --consistency stale`, which does not need a snapshot.",
             ),
+            Error::Unauthenticated(reason) if reason.contains("client certificate required") => {
+                failure.hint("Create one with `coracle certs --user NAME`, and pass it with --tls-cert and --tls-key.")
+            }
             Error::Unauthenticated(_) => failure.hint(
                 "Authenticate with --credentials (a file containing a token or USER:PASSWORD) or --tls-cert, and pass --tls-ca if the nodes use TLS. If all credentials are lost, see `coracle user recover --help`.",
             ),
@@ -230,6 +237,7 @@ fn refusal_code(refusal: &FoundingRefusal) -> Code {
         FoundingRefusal::ClusterName { .. }
         | FoundingRefusal::ListsDisagree { .. }
         | FoundingRefusal::OtherCluster { .. }
+        | FoundingRefusal::FormerClusterRuns { .. }
         | FoundingRefusal::StateMachine { .. } => Code::Configuration,
         _ => Code::Refused,
     }

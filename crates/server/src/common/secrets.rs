@@ -9,14 +9,14 @@ use std::{
 
 use coracle::{StorageUrl, storage::files};
 
-/// Masks each URL's password and each archive key from `args` in a message. Any argument may be one in the wrong place,
+/// Masks each URL's password and each private key from `args` in a message. Any argument may be one in the wrong place,
 /// and many errors quote their argument. Everything else stays, so that suggested commands work as printed.
 pub(crate) fn hide_logins(message: &str, args: impl IntoIterator<Item = OsString>) -> String {
     let mut message = message.to_owned();
     for arg in args {
         let arg = arg.to_string_lossy();
         let value = arg.strip_prefix("--").and_then(|flag| flag.split_once('=')).map_or(&*arg, |(_, value)| value);
-        if value.contains("AGE-SECRET-KEY-") {
+        if value.contains("AGE-SECRET-KEY-") || value.contains("PRIVATE KEY-----") {
             message = replace(&message, value, "…");
         }
         let Some((_, url)) = value.split_once("://") else { continue };

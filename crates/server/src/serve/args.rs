@@ -252,13 +252,13 @@ pub(crate) enum RedisMode {
 #[command(next_help_heading = "TLS (generate the files with `coracle certs`)")]
 pub(crate) struct TlsArgs {
     /// The cluster's CA certificate
-    #[arg(long, env = "CORACLE_TLS_CA", value_name = "FILE", requires_all = ["tls_cert", "tls_key"])]
+    #[arg(long, env = "CORACLE_TLS_CA", hide_env_values = true, value_name = "FILE", requires_all = ["tls_cert", "tls_key"])]
     pub(crate) tls_ca: Option<PathBuf>,
     /// This node's certificate, valid for the host in its address
-    #[arg(long, env = "CORACLE_TLS_CERT", value_name = "FILE", requires_all = ["tls_ca", "tls_key"])]
+    #[arg(long, env = "CORACLE_TLS_CERT", hide_env_values = true, value_name = "FILE", requires_all = ["tls_ca", "tls_key"])]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert
-    #[arg(long, env = "CORACLE_TLS_KEY", value_name = "FILE", requires_all = ["tls_ca", "tls_cert"])]
+    #[arg(long, env = "CORACLE_TLS_KEY", hide_env_values = true, value_name = "FILE", requires_all = ["tls_ca", "tls_cert"])]
     pub(crate) tls_key: Option<PathBuf>,
     /// Require TLS on the client ports too, including Redis, using the same certificate. Every client, even a local
     /// one, then authenticates as a user or with a certificate signed by the CA

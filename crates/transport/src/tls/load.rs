@@ -45,6 +45,9 @@ pub enum TlsFileError {
         /// The I/O error.
         source: io::Error,
     },
+    /// The private key's file does not exist. Its name is omitted, because it may be the key itself.
+    #[error("cannot read the private key: no such file; pass the file's path, not its content")]
+    KeyNotFound,
     /// A file is not PEM.
     #[error("{} is not PEM: {reason}; expected a line like \"-----BEGIN ...-----\"", file.display())]
     NotPem {
@@ -165,6 +168,9 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFil
 }
 
 fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsFileError> {
+    if file.metadata().is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
+        return Err(TlsFileError::KeyNotFound);
+    }
     let bytes = read_file(file)?;
     match PrivateKeyDer::from_pem_slice(&bytes) {
         Ok(key) => Ok(key),
@@ -201,7 +207,12 @@ fn nothing(file: &Path, bytes: &[u8], expected: &'static str) -> TlsFileError {
 }
 
 fn not_pem(file: &Path, error: &pem::Error) -> TlsFileError {
-    TlsFileError::NotPem { file: file.to_owned(), reason: error.to_string() }
+    // The parser's own text quotes the line, which is the whole key if the line breaks were lost.
+    let reason = match error {
+        pem::Error::Base64Decode(_) => "invalid Base64",
+        _ => "a section is incomplete, or has lost its line breaks",
+    };
+    TlsFileError::NotPem { file: file.to_owned(), reason: reason.to_owned() }
 }
 
 fn damaged(file: &Path, error: &webpki::Error) -> TlsFileError {

@@ -135,7 +135,7 @@ fn missing_and_wrong_files_are_named_in_the_error() {
     for (ca, certificate, key, parts) in [
         (&missing, &good.certificate, &good.key, ["cannot read", "missing.pem"]),
         (&good.ca, &missing, &good.key, ["cannot read", "missing.pem"]),
-        (&good.ca, &good.certificate, &missing, ["cannot read", "missing.pem"]),
+        (&good.ca, &good.certificate, &missing, ["cannot read", "private key: no such file"]),
         (&good.ca, &text, &good.key, ["is not PEM", "text.pem"]),
         (&good.ca, &torn, &good.key, ["is not PEM", "torn.pem"]),
         (&good.ca, &good.key, &good.key, ["no certificate found in", "a.example.key"]),

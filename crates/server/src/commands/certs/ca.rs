@@ -45,7 +45,10 @@ impl Ca {
     fn load(folder: &Path, certificate: &str, key: &str) -> Outcome<Ca> {
         let unusable = |name: &str, error: rcgen::Error| {
             let file = folder.join(name);
-            Failure::new(Code::Configuration, format!("invalid CA file {}: {error}", file.display()))
+            // The parser's errors quote the file.
+            let reason =
+                if let rcgen::Error::PemError(_) = error { "it is not PEM".to_owned() } else { error.to_string() };
+            Failure::new(Code::Configuration, format!("invalid CA file {}: {reason}", file.display()))
         };
         let key = KeyPair::from_pem(key).map_err(|error| unusable(KEY, error))?;
         let issuer = Issuer::from_ca_cert_pem(certificate, key).map_err(|error| unusable(CERTIFICATE, error))?;

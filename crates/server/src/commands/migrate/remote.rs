@@ -127,7 +127,11 @@ fn parse_url(url: &str) -> Outcome<(String, bool)> {
 /// Without a CA certificate, the system's are trusted.
 fn tls_config([ca, certificate, key]: [Option<Bytes>; 3]) -> Outcome<Arc<ClientConfig>> {
     let build = || -> Result<ClientConfig, Box<dyn std::error::Error>> {
-        let chain = |pem: &[u8]| CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
+        // The parser's errors quote the file.
+        let chain = |pem: &[u8]| {
+            CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().or(Err("a certificate is not valid PEM"))
+        };
+        let private = |pem: &[u8]| PrivateKeyDer::from_pem_slice(pem).or(Err("no valid PEM private key found"));
         let mut roots = RootCertStore::empty();
         let trusted = ca.map_or_else(|| Ok(rustls_native_certs::load_native_certs().certs), |ca| chain(&ca))?;
         if roots.add_parsable_certificates(trusted).0 == 0 {
@@ -136,7 +140,7 @@ fn tls_config([ca, certificate, key]: [Option<Bytes>; 3]) -> Outcome<Arc<ClientC
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
         Ok(match certificate.zip(key) {
-            Some((own, key)) => builder.with_client_auth_cert(chain(&own)?, PrivateKeyDer::from_pem_slice(&key)?)?,
+            Some((own, key)) => builder.with_client_auth_cert(chain(&own)?, private(&key)?)?,
             None => builder.with_no_client_auth(),
         })
     };

@@ -61,6 +61,40 @@ fn secrets_in_variables_are_not_printed() {
     }
 }
 
+#[cfg(feature = "tls")]
+#[test]
+fn garbled_or_misplaced_private_key_is_not_printed() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    assert_eq!(run(&["certs", "--dir", &path(""), "--host", "127.0.0.1"]).0, 0);
+    let [ca, cert, key, garbled] = ["ca.pem", "127.0.0.1.pem", "127.0.0.1.key", "garbled.key"].map(path);
+    let pem = fs::read_to_string(&key).unwrap();
+    let secret = pem.lines().nth(2).unwrap();
+    fs::write(&garbled, pem.replace('\n', "")).unwrap();
+    fs::write(path("ca.key"), format!("-----BEGIN {secret}-----\nAAAA\n-----END PRIVATE KEY-----\n")).unwrap();
+    let check = |args: &[&str], variables: &[(&str, &str)], cause: &str| {
+        let output = coracle(args).envs(variables.iter().copied()).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let as_numbers = format!("{:?}", secret.as_bytes());
+        let has_leaked = text.contains(secret) || text.contains(as_numbers.trim_matches(['[', ']']));
+        assert!(text.contains(cause) && !has_leaked, "{args:?}: {text}");
+    };
+
+    let serve = ["serve", "/ip4/127.0.0.1/tcp/0/tls", "--api", "127.0.0.1:0", "--storage", "memory:", "--tls-ca", &ca];
+    for (cert, key, cause) in
+        [(&*cert, &*garbled, "line breaks"), (&cert, secret, "no such file"), (&pem, &key, "read")]
+    {
+        let variables = [("CORACLE_TLS_CERT", cert), ("CORACLE_TLS_KEY", key)];
+        check(&serve, &variables, cause);
+        check(&["serve", "--help"], &variables, "CORACLE_TLS_KEY");
+    }
+    let get = ["get", "key", "--endpoints", "127.0.0.1:1", "--tls-ca", &ca, "--tls-cert", &cert];
+    check(&get, &[("CORACLE_CLIENT_TLS_KEY", secret)], "private key file");
+    let remote = ["--remote-tls-ca", &ca, "--remote-tls-cert", &cert, "--remote-tls-key", &garbled];
+    check(&[&["export", "redis", "rediss://127.0.0.1:1"][..], &remote].concat(), &[], "private key");
+    check(&["certs", "--dir", &path(""), "--user", "ada"], &[], "not PEM");
+}
+
 #[test]
 fn token_does_not_reach_another_cluster_at_an_advertised_address() {
     let folder = tempfile::tempdir().unwrap();
