@@ -402,8 +402,9 @@ fn client(url: &RedisUrl, tls: &RedisTls) -> Result<redis::Client> {
     }
     choose_tls_provider();
     let client_tls = tls.identity.clone().map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
+    // The parser's error quotes the key.
     redis::Client::build_with_tls(info, TlsCertificates { client_tls, root_cert: tls.authority.clone() })
-        .map_err(invalid)
+        .map_err(|_| StorageError::Invalid(format!("{url}: a certificate or the private key is not valid PEM")))
 }
 
 /// Returns settings without credentials, because connections authenticate themselves.

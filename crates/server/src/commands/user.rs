@@ -211,7 +211,7 @@ async fn change(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
     let is_own = matches!(&options.credentials, Some(Credentials::Password { user, .. }) if *user == args.name);
     let client = connect::connect(&cluster.endpoints, options)?;
     if let Some(file) = password_file.as_ref().filter(|_| is_own && keeps_the_rest) {
-        change_own_password(&client, &args.name, input::line(file)?).await?;
+        change_own_password(&client, &args.name, input::line(file, "--password-file")?).await?;
         let name = args.name;
         return out::result(cluster, json!({ "user": name, "token": null }), format_args!("{name} was changed"));
     }
@@ -332,7 +332,7 @@ impl Change {
         } else {
             None
         };
-        let password = new.password_file.as_deref().map(input::line).transpose()?;
+        let password = new.password_file.as_deref().map(|file| input::line(file, "--password-file")).transpose()?;
         let roles = Some(roles).filter(|roles| !roles.is_empty()).map(|roles| pb::UserRoles { roles });
         let path = new.token_path();
         let file = path.zip(token.as_deref()).map(|(path, token)| TokenFile::create(path, token)).transpose()?;

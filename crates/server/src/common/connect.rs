@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IsTerminal},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -91,22 +91,13 @@ impl ClusterArgs {
         let Some(file) = &self.credentials else { return Ok(None) };
         let is_variable = std::env::var_os(CREDENTIALS_VARIABLE).is_some_and(|value| value == **file);
         let source = if is_variable { CREDENTIALS_VARIABLE } else { "--credentials" };
-        let text = check_secret_file(file, &format!("the file in {source}")).and_then(|()| input::line(file));
-        let text = text.map_err(|failure| {
+        let text = input::line(file, source).map_err(|failure| {
             failure.hint("--credentials takes a file containing a token or USER:PASSWORD. If all credentials are lost, see `coracle user recover --help`.")
         })?;
         Ok(Some(match text.split_once(':') {
             Some((user, password)) => Credentials::Password { user: user.to_owned(), password: password.to_owned() },
             None => Credentials::Token(text),
         }))
-    }
-}
-
-/// Checks that a file exists. The failure names it by `description`, because the name may be the secret itself.
-fn check_secret_file(file: &Path, description: &str) -> Outcome {
-    match file.metadata() {
-        Err(error) if file != Path::new("-") => Err(Failure::io(format_args!("could not open {description}"), &error)),
-        _ => Ok(()),
     }
 }
 
@@ -144,8 +135,7 @@ impl ClientTlsArgs {
         let ca = path(&self.tls_ca, CA_VARIABLE).map(read).transpose()?;
         let certificate = path(&self.tls_cert, "CORACLE_CLIENT_TLS_CERT").map(read).transpose()?;
         let key = path(&self.tls_key, "CORACLE_CLIENT_TLS_KEY");
-        let key =
-            key.map(|file| check_secret_file(&file, "the private key file").and_then(|()| read(file))).transpose()?;
+        let key = key.map(|file| input::check_secret_file(&file, "--tls-key").and_then(|()| read(file))).transpose()?;
         Ok([ca, certificate, key])
     }
 

@@ -96,12 +96,23 @@ impl Input {
     }
 }
 
+/// Checks that a file exists. The failure names the option or variable `source`, because its value may be the secret.
+pub(crate) fn check_secret_file(path: &Path, source: &str) -> Outcome {
+    match path.metadata() {
+        Err(error) if path != Path::new("-") => {
+            Err(Failure::io(format_args!("could not open the file in {source}"), &error))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Reads a file that contains a password or a token, without its line ending. Warns about characters that are easily
 /// overlooked, but keeps them.
-pub(crate) fn line(path: &Path) -> Outcome<String> {
+pub(crate) fn line(path: &Path, source: &str) -> Outcome<String> {
     /// The files that have caused a warning. A command reads its credentials for each client that it creates.
     static WARNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
+    check_secret_file(path, source)?;
     let bytes = if path == Path::new("-") { standard_input(LINE_BYTES_MAX) } else { file(path, LINE_BYTES_MAX) }?;
     let not_text = || Failure::new(Code::Usage, format!("{} is not UTF-8 text; save it as UTF-8", path.display()));
     let text = decode(&bytes).ok_or_else(not_text)?;
@@ -152,7 +163,7 @@ mod tests {
     #[test]
     fn secret_loses_only_its_line_ending_and_blank_lines() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let read = |content: &str| fs::write(&file, content).map(|()| line(file.path()).ok()).unwrap();
+        let read = |content: &str| fs::write(&file, content).map(|()| line(file.path(), "--file").ok()).unwrap();
         for content in ["a b ", "a b \r", "a b \r\n", "\u{feff}a b \n\n", "a b \r\n \t\r\n"] {
             assert_eq!(read(content).as_deref(), Some("a b "), "{content:?}");
         }
@@ -166,7 +177,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for content in [&b"K\xf6ln\n"[..], b"a\0b\0"] {
             fs::write(&file, content).unwrap();
-            assert!(line(file.path()).unwrap_err().message.contains("not UTF-8"), "{content:?}");
+            assert!(line(file.path(), "--file").unwrap_err().message.contains("not UTF-8"), "{content:?}");
         }
     }
 

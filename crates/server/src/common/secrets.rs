@@ -15,9 +15,14 @@ pub(crate) fn hide_logins(message: &str, args: impl IntoIterator<Item = OsString
     let mut message = message.to_owned();
     for arg in args {
         let arg = arg.to_string_lossy();
-        let value = arg.strip_prefix("--").and_then(|flag| flag.split_once('=')).map_or(&*arg, |(_, value)| value);
+        let flag = arg.strip_prefix("--").filter(|flag| !flag.starts_with('-'));
+        let value = flag.and_then(|flag| flag.split_once('=')).map_or(&*arg, |(_, value)| value);
         if value.contains("AGE-SECRET-KEY-") || value.contains("PRIVATE KEY-----") {
             message = replace(&message, value, "…");
+            // The argument parser takes a PEM key for a flag, and quotes it up to its Base64 padding.
+            if let Some((head, _)) = value.split_once('=').filter(|_| value.starts_with("-----")) {
+                message = replace(&message, head, "…");
+            }
         }
         let Some((_, url)) = value.split_once("://") else { continue };
         // An option may contain `@`. In an invalid URL, however, the `?` may be part of the password.

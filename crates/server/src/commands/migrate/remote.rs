@@ -41,12 +41,14 @@ pub(super) struct RemoteArgs {
 impl RemoteArgs {
     /// Returns the user, if there is one, and the password.
     pub(super) fn login(&self) -> Outcome<Vec<String>> {
-        let text = self.remote_credentials.as_deref().map(input::line).transpose()?;
+        let text =
+            self.remote_credentials.as_deref().map(|file| input::line(file, "--remote-credentials")).transpose()?;
         Ok(text.iter().flat_map(|text| text.splitn(2, ':')).map(str::to_owned).collect())
     }
 
     /// Reads the CA certificate, the client certificate and its key.
     pub(super) fn tls_files(&self) -> Outcome<[Option<Bytes>; 3]> {
+        self.remote_tls_key.iter().try_for_each(|file| input::check_secret_file(file, "--remote-tls-key"))?;
         let [ca, certificate, key] = [&self.remote_tls_ca, &self.remote_tls_cert, &self.remote_tls_key].map(|file| {
             file.as_ref().map(|file| input::file(file, PEM_BYTES_MAX).map(input::without_mark)).transpose()
         });

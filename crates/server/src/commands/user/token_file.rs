@@ -34,7 +34,8 @@ pub(super) async fn check_held_by(cluster: &ClusterArgs, user: &str, path: &Path
         return Ok(());
     }
     let foreign = || occupied(path, &format!("it does not hold the current token of user \"{user}\""));
-    let line = input::line(path).map_err(|failure| if failure.code == Code::Io { failure } else { foreign() })?;
+    let line =
+        input::line(path, "--output").map_err(|failure| if failure.code == Code::Io { failure } else { foreign() })?;
     let token = line.strip_prefix(&format!("{user}:")).unwrap_or(&line);
     if !token.starts_with(TOKEN_PREFIX) {
         return Err(foreign());

@@ -72,8 +72,11 @@ fn garbled_or_misplaced_private_key_is_not_printed() {
     let secret = pem.lines().nth(2).unwrap();
     fs::write(&garbled, pem.replace('\n', "")).unwrap();
     fs::write(path("ca.key"), format!("-----BEGIN {secret}-----\nAAAA\n-----END PRIVATE KEY-----\n")).unwrap();
+    let node = Served::start(&["--storage", "memory:"]);
+    let tls_url = format!("rediss://{}", node.api);
     let check = |args: &[&str], variables: &[(&str, &str)], cause: &str| {
-        let output = coracle(args).envs(variables.iter().copied()).output().unwrap();
+        let output =
+            coracle(args).env("CORACLE_ENDPOINTS", &node.api).envs(variables.iter().copied()).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         let as_numbers = format!("{:?}", secret.as_bytes());
         let has_leaked = text.contains(secret) || text.contains(as_numbers.trim_matches(['[', ']']));
@@ -88,10 +91,16 @@ fn garbled_or_misplaced_private_key_is_not_printed() {
         check(&serve, &variables, cause);
         check(&["serve", "--help"], &variables, "CORACLE_TLS_KEY");
     }
-    let get = ["get", "key", "--endpoints", "127.0.0.1:1", "--tls-ca", &ca, "--tls-cert", &cert];
-    check(&get, &[("CORACLE_CLIENT_TLS_KEY", secret)], "private key file");
+    let get = ["get", "key", "--tls-ca", &ca, "--tls-cert", &cert];
+    check(&get, &[("CORACLE_CLIENT_TLS_KEY", secret)], "--tls-key");
+    let padded = format!("-----BEGIN PRIVATE KEY-----\n{secret}==\n-----END PRIVATE KEY-----");
+    check(&["get", "key", "--tls-key", &padded], &[], "error");
+    let storage = format!("{tls_url}/0?namespace=n1&ca={ca}&cert={cert}&key={garbled}");
+    check(&["backup", &path("backup"), "--from", &storage], &[], "PEM");
+    check(&["export", "redis", &node.api, "--remote-credentials", secret], &[], "--remote-credentials");
+    check(&["user", "add", "ada", "--role", "admin", "--password-file", secret], &[], "--password-file");
     let remote = ["--remote-tls-ca", &ca, "--remote-tls-cert", &cert, "--remote-tls-key", &garbled];
-    check(&[&["export", "redis", "rediss://127.0.0.1:1"][..], &remote].concat(), &[], "private key");
+    check(&[&["export", "redis", &tls_url][..], &remote].concat(), &[], "private key");
     check(&["certs", "--dir", &path(""), "--user", "ada"], &[], "not PEM");
 }
 
