@@ -381,3 +381,24 @@ fn file_from_redis_8_is_imported_without_its_arrays_and_vector_sets() {
     assert_eq!(port.query::<String>("GET array"), "old");
     assert_eq!(port.query::<Vec<String>>("XCLAIM released g d 1000000 1-0 JUSTID"), ["1-0"]);
 }
+
+#[test]
+fn write_during_a_plain_import_is_reported() {
+    require!(has_redis());
+    let (mut source, _server) = start_redis_with(&["--rdb-key-save-delay", "200000"]);
+    let (target, _node) = start_node();
+    source.run(&["SET counter 0"]);
+    let address = source.address.clone();
+    let import = || import(&address, &target, &["--overwrite"]);
+    wait_until("an import that overlaps a write", || {
+        std::thread::scope(|scope| {
+            let importing = scope.spawn(import);
+            while !importing.is_finished() {
+                source.run(&["INCR counter"]);
+            }
+            let (code, _, error) = importing.join().unwrap();
+            code == 65 && error.contains("changed during the copy: it has executed INCR")
+        })
+    });
+    assert_eq!(import().0, 0);
+}

@@ -63,6 +63,30 @@ pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64, ackno
     Ok(follower.changes)
 }
 
+/// Describes the source's first write since its snapshot. Deletions do not count, because expiry looks the same.
+pub(super) fn find_write(mut replica: Replica) -> Outcome<Option<String>> {
+    let end = replica.source.connect()?.info()?.position().map_or(replica.start, |position| position.offset);
+    let mut parser = Parser::new();
+    let mut offset = replica.start;
+    while offset < end {
+        let request = read_request(&mut parser, &mut replica.changes).ok_or_else(|| stream_failure(&replica))?;
+        offset += encoded_len(&request) as u64;
+        let name = String::from_utf8_lossy(&request[0]).to_ascii_lowercase();
+        if is_application_write(&name) {
+            return Ok(Some(format!("it has executed {}", name.to_ascii_uppercase())));
+        }
+    }
+    Ok(None)
+}
+
+fn is_application_write(name: &str) -> bool {
+    !IGNORED.contains(&name) && !DELETIONS.contains(&name)
+}
+
+fn stream_failure(replica: &Replica) -> Failure {
+    replica.failure().unwrap_or_else(|| Failure::new(Code::Internal, "cannot read the replication stream"))
+}
+
 /// Unlike a problem with a named key, missed changes cannot be repaired by hand.
 fn missed(mut cause: Failure) -> Failure {
     cause.code = Code::Unavailable;
@@ -124,7 +148,7 @@ impl Follower<'_> {
                 }
             }
             let Some((name, request)) = self.next() else {
-                return Ok(gap.or_else(|| Some(self.stream_failure())));
+                return Ok(gap.or_else(|| Some(stream_failure(&self.replica))));
             };
             let lag = unix_millis() - self.replica.changes.received_at;
             if lag > DELAY_MILLIS / 2 {
@@ -134,10 +158,6 @@ impl Follower<'_> {
             self.apply(&name, request)?;
         }
         Ok(gap)
-    }
-
-    fn stream_failure(&self) -> Failure {
-        self.replica.failure().unwrap_or_else(|| Failure::new(Code::Internal, "cannot read the replication stream"))
     }
 
     /// Waits for the start of the next command, which the parser may already hold.
@@ -221,8 +241,8 @@ impl Follower<'_> {
     fn check_for_writers(&mut self) -> Outcome {
         let end = self.replica.catch_up().map_err(missed)?;
         while self.offset < end {
-            let (name, request) = self.next().ok_or_else(|| missed(self.stream_failure()))?;
-            if !IGNORED.contains(&&*name) && !DELETIONS.contains(&&*name) {
+            let (name, request) = self.next().ok_or_else(|| missed(stream_failure(&self.replica)))?;
+            if is_application_write(&name) {
                 let source = &self.replica.source.name;
                 return Err(Failure::new(
                     Code::Unavailable,

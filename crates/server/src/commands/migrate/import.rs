@@ -12,7 +12,7 @@ use coracle_rdb::{self as rdb, Key, Part, Reader};
 
 use super::{
     deadlines::Deadlines,
-    follow::follow,
+    follow::{find_write, follow},
     loader::{LIMITS, Loader, temporary_file_failure},
     remote::{self, RemoteArgs},
     replica::{Replica, master_info},
@@ -32,6 +32,7 @@ const END_MARK_BYTES: usize = 40;
 const HELP: &str = "\
 Copies all databases, with TTLs, consumer groups and functions, from Redis 6 to 8.10 or Valkey.
 Whatever cannot be copied is named on standard error, and the command then exits with 65.
+Without --follow, it also does so if the server accepts a write during the copy.
 Data from a running server or a pipe passes through temporary files in TMPDIR.
 
 Examples:
@@ -107,17 +108,18 @@ pub(crate) fn import_redis(cluster: &ClusterArgs, args: &ImportRedisArgs) -> Out
     }
     let total = connection.databases()?.iter().map(|(_, keys)| keys).sum();
     loader.target.report.status("waiting", || (serde_json::json!({}), "the server is taking a snapshot".to_owned()))?;
-    let (replica, snapshot) = Replica::start(connection, args.follow)?;
+    let (replica, snapshot) = Replica::start(connection)?;
     let database = load(&mut loader, snapshot, |keys| Some((keys, total))).map_err(|failure| {
         let cause = if failure.code == Code::Damaged { replica.failure() } else { None };
         report::incomplete(cause.unwrap_or(failure))
     })?;
     let (mut json, mut summary) = loader.finish("imported").map_err(report::incomplete)?;
-    if args.follow {
-        let changes = follow(&mut loader, replica, database, args.count_for_wait)?;
-        json["changes"] = changes.into();
-        summary += &format!(", then applied {}", text::count(changes, "change", "changes"));
+    if !args.follow {
+        return loader.target.report.finish_checked(cluster, json, summary, find_write(replica));
     }
+    let changes = follow(&mut loader, replica, database, args.count_for_wait)?;
+    json["changes"] = changes.into();
+    summary += &format!(", then applied {}", text::count(changes, "change", "changes"));
     loader.target.report.finish(cluster, json, summary)
 }
 

@@ -59,8 +59,8 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// Requests a snapshot and, if `follows`, the changes after it. Returns the snapshot's bytes as well.
-    pub(super) fn start(mut connection: Connection, follows: bool) -> Outcome<(Replica, spool::Reader)> {
+    /// Requests a snapshot and the changes after it. Returns the snapshot's bytes as well.
+    pub(super) fn start(mut connection: Connection) -> Outcome<(Replica, spool::Reader)> {
         let reply = request_sync(&mut connection, "?", "-1")?;
         let source = connection.server.clone();
         let position = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split_once(' '));
@@ -76,7 +76,7 @@ impl Replica {
         let (sender, failures) = mpsc::channel();
         let thread = thread::Builder::new().name("replica".to_owned()).spawn(move || {
             let received = link.receive_snapshot(snapshot_writer);
-            let followed = received.and_then(|()| if follows { link.follow(&mut changes_writer) } else { Ok(()) });
+            let followed = received.and_then(|()| link.follow(&mut changes_writer));
             followed.map_err(|failure| sender.send(failure).is_ok())
         });
         thread.map_err(|error| Failure::io("could not start a thread", &error))?;
