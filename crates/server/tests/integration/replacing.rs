@@ -35,6 +35,11 @@ fn backup_of_a_wiped_node_does_not_replace_a_good_one() {
 
     node.ok(&["dump", &notes]);
     node.ok(&["dump", &notes]);
+    expect_kept(&start(), &["dump", &notes], "has no keys");
+    let table = format!("{notes}.csv");
+    for _ in 0..2 {
+        node.ok(&["dump", &table, "--prefix", "unused/"]);
+    }
     expect_kept(&node, &["backup", &notes], "it is not a backup");
     fs::write(&notes, &fs::read(&backup).unwrap()[..10]).unwrap();
     expect_kept(&node, &["backup", &notes], "damaged or from a newer version");

@@ -45,7 +45,7 @@ The dump is a consistent view of a single revision. Each line holds a key, its v
 A Redis collection is followed by its elements, one per line.
 Non-text bytes are escaped as \\xNN. In CSV, so is the first character of anything a spreadsheet would treat as a formula.
 `coracle load` restores the exact bytes.
-The output is written to FILE.part and renamed once complete. It never replaces a backup.
+The output is written to FILE.part and renamed once complete. It never replaces a backup, and without keys, no file that has data.
 
 Examples:
   coracle dump backup.ndjson
@@ -138,7 +138,9 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
         view.release(&level).await;
     }
     connect::close(level).await;
-    if let Err(failure) = written {
+    if let Err(failure) =
+        written.and_then(|()| file.as_deref().map_or(Ok(()), |it| check_not_emptied(it, &dump.progress)))
+    {
         if can_continue {
             return Err(failure.hint("Run the command again within ten minutes to resume."));
         }
@@ -168,6 +170,15 @@ fn check_replaceable(file: &Path) -> Outcome {
         Err(error) => return Err(Failure::io(format_args!("could not read {name}"), &error)),
     };
     Err(Failure::new(Code::Usage, format!("refusing to replace {name}: {reason}; choose another path")))
+}
+
+/// Refuses to replace data with a dump that has no keys, as a wiped node's would.
+fn check_not_emptied(file: &Path, progress: &Progress) -> Outcome {
+    if progress.keys > 0 || !file.metadata().is_ok_and(|existing| existing.len() > progress.bytes) {
+        return Ok(());
+    }
+    let text = format!("refusing to replace {}: the new dump has no keys; delete the file first", file.display());
+    Err(Failure::new(Code::Usage, text))
 }
 
 /// Pins the newest revision, or reopens an interrupted dump's revision.
