@@ -6,6 +6,7 @@ PyYAML:
     sudo python3 -B tests/packaging/chart.py target/debug/coracle
 """
 
+import contextlib
 import json
 import shutil
 import subprocess
@@ -270,9 +271,17 @@ def lost_majority(release: Release) -> None:
 def backup_and_restore(release: Release) -> None:
     for name in ["coracle-20000101T000000Z.backup", "coracle-20000102T000000Z.backup", "other.backup"]:
         (volume("backups") / name).touch()
-    release.job(release.objects["CronJob"]["spec"]["jobTemplate"]["spec"])
+    job = release.objects["CronJob"]["spec"]["jobTemplate"]["spec"]
+    release.job(job)
     older, newest, other = sorted(Path("backups").iterdir())
     assert (older.name, other.name) == ("coracle-20000102T000000Z.backup", "other.backup")
+    # A restore raises the revision, so the cluster now looks like one that has lost its data since that backup.
+    run("root/opt/coracle", "restore", newest, "--storage", "file:ahead")
+    run("root/opt/coracle", "backup", older, "--from", "ahead")
+    shutil.chown(older, newest.stat().st_uid)
+    with contextlib.suppress(subprocess.CalledProcessError):
+        release.job(job)
+    assert sorted(Path("backups").iterdir()) == [older, newest, other], "the job has deleted a better backup"
     release.admin("clear", "--prefix", "step/")
     set_maintenance(release, "true")
     set_data_aside(release, *range(release.replicas))
