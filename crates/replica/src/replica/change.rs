@@ -91,6 +91,7 @@ impl Replica {
 
     /// Fails all requests for a snapshot.
     pub(super) fn fail_snapshot_requests(&mut self, error: &RequestError) {
+        self.compaction.keeps_log = false;
         for request in self.compaction.requests.take_all() {
             self.reply(request, Err(error.clone()));
         }

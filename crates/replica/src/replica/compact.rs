@@ -55,7 +55,7 @@ pub(super) struct Compaction {
     /// Whether the work in progress ends by shrinking the log.
     pub(super) is_shrinking: bool,
     /// Whether the next requested snapshot compacts only a log that is over its limits.
-    keeps_log: bool,
+    pub(super) keeps_log: bool,
     /// Index of this replica's last snapshot, and the state's size hint at that time.
     snapshotted_size: Option<(Index, u64)>,
 }
