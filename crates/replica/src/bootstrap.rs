@@ -141,7 +141,7 @@ pub enum FoundingRefusal {
     },
     /// The node's data was recovered from a cluster that still has a quorum, so both would accept writes.
     #[error(
-        "this node's data was recovered from cluster {cluster}, which still has a quorum, including {address}; join it with empty storage, or stop its members"
+        "this node's data was recovered from cluster {cluster}, which still has a quorum, including {address}; stop its members, or replace this node in that cluster"
     )]
     FormerClusterRuns {
         /// Address of a running member.

@@ -296,9 +296,12 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
             ),
             vec![args.written.command(&WAYS, &["--join", address])],
         ),
-        FoundingRefusal::OtherCluster { address, .. } | FoundingRefusal::FormerClusterRuns { address, .. } => {
-            separate_clusters(args, address)
-        }
+        FoundingRefusal::OtherCluster { address, .. } => separate_clusters(args, address),
+        FoundingRefusal::FormerClusterRuns { .. } => (
+            "To keep the recovered data, stop that cluster's members. To return to that cluster, remove this member with `coracle leave`, \
+             and start it with empty storage and --join. Check its members first:".to_owned(),
+            vec!["coracle members".to_owned()],
+        ),
         FoundingRefusal::Wiped { member } => wiped(args, *member),
         FoundingRefusal::ClusterName { theirs, .. } => cluster_name(args, theirs),
         FoundingRefusal::ListsDisagree { theirs, .. } => (
