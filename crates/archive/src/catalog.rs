@@ -32,7 +32,7 @@ pub(crate) struct Base {
     pub(crate) name: Name,
     pub(crate) index: Index,
     id: u64,
-    parts: u64,
+    pub(crate) parts: u64,
     /// Whether all parts are listed.
     pub(crate) is_complete: bool,
     pub(crate) bytes: u64,

@@ -8,7 +8,7 @@ use std::{
 
 use coracle::storage::files;
 
-use crate::{ObjectStore, StoredObject, name::FOLDERS, object::STORED_BYTES_MAX};
+use crate::{ObjectStore, StoredObject, name::is_archive_folder, object::STORED_BYTES_MAX};
 
 /// Keeps each object in a file that only its owner can read. All members must see the same directory, as over NFS.
 #[derive(Clone, Debug)]
@@ -76,11 +76,6 @@ impl ObjectStore for Directory {
         let _ = path.parent().filter(|folder| *folder != self.root).map(fs::remove_dir);
         Ok(())
     }
-}
-
-/// Excludes folders such as `lost+found`, which may be unreadable, and ends any loop of links.
-fn is_archive_folder(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_hexdigit()) && name.split('/').count() <= FOLDERS
 }
 
 /// Another node may be pruning the archive.

@@ -26,6 +26,12 @@ pub enum ArchiveError {
         /// The problem.
         what: String,
     },
+    /// An object is in a storage class from which it cannot be read directly.
+    #[error("cannot read {name}: it is in a cold storage class")]
+    Cold {
+        /// The object's name.
+        name: String,
+    },
     /// An object is encrypted, and the archive was opened without keys.
     #[error("the archive is encrypted, and no key was given")]
     KeyRequired,
@@ -58,8 +64,8 @@ pub enum ArchiveError {
     /// The typed state has a key-value store beside it, which the archive lacks.
     #[error("the archive lacks the key-value store that belongs to this typed state")]
     StoreMissing,
-    /// The archive holds several clusters or histories, and none was chosen.
-    #[error("the archive has several timelines; choose one of {}", list(timelines))]
+    /// Several timelines cover the target, and none was chosen.
+    #[error("several timelines fit the target; choose one of {}", list(timelines))]
     Ambiguous {
         /// The candidates.
         timelines: Vec<TimelineId>,
@@ -71,11 +77,11 @@ pub enum ArchiveError {
         target: Until,
         /// The timeline.
         timeline: TimelineId,
-        /// A description of the points that can be restored.
+        /// A description of the points that can be restored, followed by those in any other candidate timeline.
         covered: String,
     },
     /// The archive has the entries around a time, but cannot tell which of them precede it. A node has restarted before
-    /// it could upload their times, or a leader's clock has jumped.
+    /// it could upload their times, or the clock was set back and has shown that time twice.
     #[error("cannot restore {target}: the archive has no reliable times for indexes {} to {}", indexes.start(), indexes.end())]
     UnknownTime {
         /// The target.
@@ -99,7 +105,14 @@ pub enum ArchiveError {
 impl ArchiveError {
     /// Returns whether this concerns one object's content, so that other objects may be readable and a retry is futile.
     pub(crate) fn is_unreadable(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::KeyRequired | Self::WrongKey { .. } | Self::Unencrypted { .. })
+        matches!(
+            self,
+            Self::Damaged { .. }
+                | Self::Cold { .. }
+                | Self::KeyRequired
+                | Self::WrongKey { .. }
+                | Self::Unencrypted { .. }
+        )
     }
 }
 

@@ -30,7 +30,7 @@ impl Archive {
         for name in samples {
             match self.get(&name) {
                 Ok(_) => return Ok(()),
-                Err(ArchiveError::Damaged { .. }) => {}
+                Err(ArchiveError::Damaged { .. } | ArchiveError::Cold { .. }) => {}
                 Err(error) if error.is_unreadable() => mismatch = mismatch.or(Some(error)),
                 Err(error) => return Err(error),
             }

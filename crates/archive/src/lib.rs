@@ -53,12 +53,14 @@ pub use self::{
     name::TimelineId,
     points::{Point, Until},
     replay::{Replay, Replayed},
-    store::{ObjectStore, StoredObject},
+    store::{ColdObject, ObjectStore, StoredObject},
     timelines::Timeline,
-    verify::Verified,
+    verify::{Findings, Verified},
 };
 
 const DAY: Duration = Duration::from_secs(86_400);
+/// Time for which a reader retries one request, because a failure would lose all its progress.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A place for snapshots and logs, and the rules for keeping them. Several clusters can share one. Cloning is cheap.
 ///
@@ -68,6 +70,7 @@ pub struct Archive {
     store: Arc<dyn ObjectStore>,
     keys: Option<Keys>,
     window: Duration,
+    retry_timeout: Duration,
     /// The wall clock, which tests replace.
     clock: fn() -> SystemTime,
 }
@@ -81,7 +84,13 @@ impl Archive {
 
     /// Uses `store` without encryption, so anyone who can read it can read all data and password hashes.
     pub fn plaintext(store: impl ObjectStore) -> Archive {
-        Archive { store: Arc::new(store), keys: None, window: 7 * DAY, clock: SystemTime::now }
+        Archive {
+            store: Arc::new(store),
+            keys: None,
+            window: 7 * DAY,
+            retry_timeout: RETRY_TIMEOUT,
+            clock: SystemTime::now,
+        }
     }
 
     /// Sets how far into the past a restore must be able to reach. The leader deletes older objects. Default: 7 days.

@@ -5,7 +5,7 @@ use std::{fmt, num::ParseIntError, str::FromStr};
 use coracle::core::{ClusterId, Index};
 
 /// Number of folders above each object.
-pub(crate) const FOLDERS: usize = 4;
+const FOLDERS: usize = 4;
 /// Highest number in a name, which leaves room for arithmetic on indexes and times.
 const NUMBER_MAX: u64 = 1 << 53;
 
@@ -126,6 +126,12 @@ impl fmt::Display for Name {
             File::Base { index, id, parts } => write!(f, "{:016}-{id:016x}-{parts}.base", index.0),
         }
     }
+}
+
+/// Returns whether a folder may hold objects. That excludes `lost+found`, which may be unreadable, and loops of links.
+pub(crate) fn is_archive_folder(name: &str) -> bool {
+    let cluster = name.split('/').next().unwrap_or_default();
+    hex(cluster).is_some_and(|id| ClusterId(id).to_string() == cluster) && name.split('/').count() <= FOLDERS
 }
 
 fn split<const N: usize>(text: &str, separator: char) -> Option<[&str; N]> {

@@ -2,7 +2,7 @@
 //!
 //! Each object is an LZ4 frame, which may be encrypted. Its data includes its own name, which exposes swapped objects.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 
 use age::DecryptError;
 use bytes::{Buf, BufMut, Bytes};
@@ -18,6 +18,7 @@ use crate::{
     catalog::Base,
     keys::AGE_MAGIC,
     name::{File, Name},
+    store::{Fault, retry},
 };
 
 const MAGIC: &[u8; 8] = b"CRCLARCH";
@@ -164,17 +165,20 @@ impl Archive {
         seal(name, payload).and_then(encrypt).and_then(put).map_err(failed)
     }
 
-    pub(crate) fn delete(&self, name: &Name) -> Result<(), ArchiveError> {
-        let failed = |source| ArchiveError::Store { operation: format!("delete {name}"), source };
-        self.store.delete(&name.to_string()).map_err(failed)
+    pub(crate) fn delete(&self, names: impl IntoIterator<Item = Name>) -> Result<(), ArchiveError> {
+        let names = Vec::from_iter(names.into_iter().map(|name| name.to_string()));
+        let failed = |source| ArchiveError::Store { operation: "delete from the archive".to_owned(), source };
+        if names.is_empty() { Ok(()) } else { self.store.delete_many(&names).map_err(failed) }
     }
 
     pub(crate) fn get(&self, name: &Name) -> Result<Bytes, ArchiveError> {
-        match self.store.get(&name.to_string()) {
-            Ok(stored) => unseal(name, &self.decrypt(name, stored)?),
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(name, "it is missing")),
-            Err(source) => Err(ArchiveError::Store { operation: format!("read {name}"), source }),
-        }
+        let stored = retry(self.retry_timeout, |_| false, || self.store.get(&name.to_string()));
+        let stored = stored.map_err(|source| match Fault::of(&source) {
+            Fault::Missing => damaged(name, "it is missing"),
+            Fault::Cold => ArchiveError::Cold { name: name.to_string() },
+            Fault::Temporary | Fault::Refused => ArchiveError::Store { operation: format!("read {name}"), source },
+        })?;
+        unseal(name, &self.decrypt(name, stored)?)
     }
 
     fn decrypt(&self, name: &Name, stored: Vec<u8>) -> Result<Vec<u8>, ArchiveError> {

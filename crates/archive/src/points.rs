@@ -8,7 +8,12 @@ use std::{
 
 use coracle::core::{EntryBatch, EntryKind, Index};
 
-use crate::{Archive, ArchiveError, catalog::History, internal::probes, object::Note};
+use crate::{
+    Archive, ArchiveError,
+    catalog::{History, Span},
+    internal::probes,
+    object::Note,
+};
 
 /// The end of the year 9999, beyond which times have no RFC 3339 form.
 const TIME_MAX: u64 = 253_402_300_799_999;
@@ -63,6 +68,43 @@ pub(crate) struct Found {
     pub(crate) is_beyond: bool,
 }
 
+/// A place in the log at which the clock has passed a target.
+#[derive(Clone, Copy)]
+struct Passage {
+    /// An entry shortly before the target.
+    after: Index,
+    /// The first note past the target, unless the history ends earlier.
+    past: Option<Note>,
+    /// Whether the clock has skipped the target rather than shown it.
+    is_jump: bool,
+}
+
+/// Returns the passage in each stretch of steady time that has one.
+///
+/// A clock that is wrong for a while also passes the target when it jumps ahead. That step is recognized by its size:
+/// it is at least as large as the step back, which comes before or after it.
+fn passages(notes: &[Note], time: u64) -> Vec<Passage> {
+    let stretches = Vec::from_iter(notes.chunk_by(|one, next| one.time <= next.time.saturating_add(PRECISION)));
+    let step_back_before = |number: usize| {
+        let from = stretches.get(number.checked_sub(1)?)?.last()?.time;
+        let to = stretches.get(number)?.first()?.time;
+        (to..from).contains(&time).then(|| from - to)
+    };
+    let passage = |(number, notes): (usize, &&[Note])| match notes.iter().position(|note| note.time > time) {
+        Some(at) => {
+            let before = notes[at.checked_sub(1)?];
+            let step = notes[at].time - before.time;
+            let is_jump = [number, number + 1].into_iter().filter_map(step_back_before).any(|back| back <= step);
+            Some(Passage { after: before.index, past: Some(notes[at]), is_jump })
+        }
+        None if number + 1 == stretches.len() => {
+            Some(Passage { after: notes.last()?.index, past: None, is_jump: false })
+        }
+        None => None,
+    };
+    stretches.iter().enumerate().filter_map(passage).collect()
+}
+
 pub(crate) fn to_millis(time: SystemTime) -> u64 {
     let millis = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     u64::try_from(millis).unwrap_or(u64::MAX).min(TIME_MAX)
@@ -87,13 +129,14 @@ impl Archive {
         Ok(Some(Found { point: Point { index, time }, is_beyond: false }))
     }
 
-    /// Stops at the last note before the first one past `time`, so a clock that jumped back adds no later writes.
+    /// Stops at the last note before the clock passes `time`, which it must have shown exactly once.
     fn find_time(&self, history: &History, time: u64) -> Result<Option<Found>, ArchiveError> {
-        let mut later = history.segments.iter().skip_while(|span| span.time <= time);
-        let mut past = None;
-        if let Some(span) = later.next() {
-            past = self.read_segment(&span.name)?.notes.into_iter().find(|note| note.time > time);
-        }
+        let unknown = |indexes| ArchiveError::UnknownTime { target: Until::Time(from_millis(time)), indexes };
+        let passages = passages(&self.notes_around(history, time)?, time);
+        let (Some(first), Some(last)) = (passages.first(), passages.last()) else { return Ok(None) };
+        let [&Passage { past, .. }] = Vec::from_iter(passages.iter().filter(|passage| !passage.is_jump))[..] else {
+            return Err(unknown(first.after..=last.past.map_or(history.end(), |note| note.index)));
+        };
         let before = past.map_or(history.end(), |note| note.index.prev());
         let before = if probes::RESTORE_OVERSHOOTS.is_on() { before.next() } else { before };
         let Some(note) = self.note_at_or_before(history, before)? else { return Ok(None) };
@@ -102,15 +145,36 @@ impl Archive {
             // The time falls into a gap.
             return Ok(None);
         }
-        if let Some(past) = past.filter(|_| note.time.saturating_add(PRECISION) < time) {
-            let jumped = later.filter(|span| span.time > 0 && span.time.saturating_add(PRECISION) < time).last();
-            if jumped.is_some() || self.has_command(history, note.index.next()..=past.since.min(past.index))? {
-                let indexes = note.index..=jumped.map_or(past.index, |span| span.last);
-                return Err(ArchiveError::UnknownTime { target: Until::Time(from_millis(time)), indexes });
-            }
+        if let Some(past) = past.filter(|_| note.time.saturating_add(PRECISION) < time)
+            && self.has_command(history, note.index.next()..=past.since.min(past.index))?
+        {
+            return Err(unknown(note.index..=past.index));
         }
         let point = Point { index: note.index, time: Some(from_millis(note.time)) };
         Ok(Some(Found { point, is_beyond: past.is_none() && note.time < time }))
+    }
+
+    /// Returns enough notes to tell where the clock passes `time`, in either direction. Segments are read only there,
+    /// and where their names show or could hide a step back.
+    fn notes_around(&self, history: &History, time: u64) -> Result<Vec<Note>, ArchiveError> {
+        let spans = Vec::from_iter(history.segments.iter().filter(|span| span.time > 0));
+        let mut notes: Vec<Note> = Vec::new();
+        for (at, span) in spans.iter().enumerate() {
+            let is_late = span.time > time;
+            let follows_late = notes.last().is_some_and(|note| note.time > time);
+            let is_steady = || spans.get(at - 1..at + 2).is_some_and(|spans| spans.is_sorted_by_key(|span| span.time));
+            match (follows_late, is_late) {
+                (false, false) => notes.push(Note { time: span.time, index: span.last, since: span.last }),
+                (true, true) if is_steady() => {}
+                _ => match self.read_segment(&span.name) {
+                    Ok(segment) => notes.extend(segment.notes),
+                    // Damage must not block the times before it.
+                    Err(error) if error.is_unreadable() && follows_late && is_late => {}
+                    Err(error) => return Err(error),
+                },
+            }
+        }
+        Ok(notes)
     }
 
     fn has_command(&self, history: &History, indexes: RangeInclusive<Index>) -> Result<bool, ArchiveError> {
@@ -139,21 +203,35 @@ impl Archive {
         history: &History,
         range: RangeInclusive<Index>,
     ) -> Result<RangeInclusive<Point>, ArchiveError> {
-        let noted = || history.segments_in(range.clone()).filter(|span| span.time > 0);
         let mut first = None;
-        for span in noted() {
-            first = match self.read_segment(&span.name) {
-                Ok(segment) => segment.notes.iter().find(|note| range.contains(&note.index)).map(|note| note.time),
-                // The rest of the listing is still useful.
-                Err(error) if error.is_unreadable() => Some(span.time),
-                Err(error) => return Err(error),
-            };
+        for span in history.segments_in(range.clone()).filter(|span| span.time > 0) {
+            first = self.noted_time(span, |notes| notes.iter().find(|note| range.contains(&note.index)))?;
             if first.is_some() {
                 break;
             }
         }
-        let last = noted().next_back().filter(|_| first.is_some()).map(|span| span.time);
-        let point = |index: &Index, time: Option<u64>| Point { index: *index, time: time.map(from_millis) };
-        Ok(point(range.start(), first)..=point(range.end(), last))
+        let end = self.last_point(history, range.clone())?;
+        Ok(Point { index: *range.start(), time: first }..=Point { time: first.and(end.time), ..end })
+    }
+
+    /// Returns the end of a range of whole segments, with the time of their last note.
+    pub(crate) fn last_point(&self, history: &History, range: RangeInclusive<Index>) -> Result<Point, ArchiveError> {
+        let span = history.segments_in(range.clone()).rfind(|span| span.time > 0);
+        let time = span.map(|span| self.noted_time(span, <[Note]>::last)).transpose()?.flatten();
+        Ok(Point { index: *range.end(), time })
+    }
+
+    /// Returns the time of one of a segment's notes. If the segment is unreadable, the time in its name is close enough
+    /// for a description.
+    fn noted_time(
+        &self,
+        span: &Span,
+        choose: impl Fn(&[Note]) -> Option<&Note>,
+    ) -> Result<Option<SystemTime>, ArchiveError> {
+        match self.read_segment(&span.name) {
+            Ok(segment) => Ok(choose(&segment.notes).map(|note| from_millis(note.time))),
+            Err(error) if error.is_unreadable() => Ok(Some(from_millis(span.time))),
+            Err(error) => Err(error),
+        }
     }
 }

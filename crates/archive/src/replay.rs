@@ -22,6 +22,7 @@ use crate::{
     catalog::{Base, History},
     name::Name,
     object::Head,
+    points::{Found, to_millis},
     timelines::id_of,
 };
 
@@ -43,7 +44,14 @@ impl Archive {
     /// # }
     /// ```
     pub fn replay(&self, target: Until) -> Replay {
-        Replay { archive: self.clone(), target, timelines: Vec::new(), scratch: env::temp_dir() }
+        Replay {
+            archive: self.clone(),
+            target,
+            timelines: Vec::new(),
+            cluster: None,
+            scratch: env::temp_dir(),
+            observer: Observer::default(),
+        }
     }
 }
 
@@ -54,15 +62,44 @@ pub struct Replay {
     archive: Archive,
     target: Until,
     timelines: Vec<TimelineId>,
+    cluster: Option<ClusterId>,
     scratch: PathBuf,
+    observer: Observer,
+}
+
+/// Receives the number of bytes that a replay has read, and their total.
+#[derive(Clone)]
+pub(crate) struct Observer(Arc<dyn Fn(u64, u64) + Send + Sync>);
+
+impl Default for Observer {
+    fn default() -> Observer {
+        Observer(Arc::new(|_, _| {}))
+    }
+}
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Observer").finish_non_exhaustive()
+    }
 }
 
 impl Replay {
     /// Chooses among [several timelines](Archive::timelines). Call it again to choose the timeline of the key-value
-    /// store beside a typed state machine.
+    /// store beside a typed state machine. Default: the only one that covers the target.
     pub fn timeline(mut self, id: TimelineId) -> Replay {
         self.timelines.push(id);
         self
+    }
+
+    /// Ignores other clusters' timelines, unless the target precedes this cluster's, or a timeline is chosen.
+    pub fn prefer_cluster(self, cluster: ClusterId) -> Replay {
+        Replay { cluster: Some(cluster), ..self }
+    }
+
+    /// Reports the number of archived bytes that have been replayed, and their total. A store beside a typed state
+    /// machine starts from zero again.
+    pub fn on_progress(self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Replay {
+        Replay { observer: Observer(Arc::new(report)), ..self }
     }
 
     /// Sets the directory in which key-value data is rebuilt, which needs room for the whole state.
@@ -99,22 +136,15 @@ impl Replay {
         }
         let is_chosen_store = |it: &History| it.tip.group.is_store && self.timelines.contains(&id_of(it, &all));
         let wants_store = machine.kind() == MachineKind::KeyValue && all.iter().any(is_chosen_store);
-        let main = self.choose(&all, |history| history.tip.group.is_store == wants_store)?;
-        let cluster = main.tip.group.cluster;
-        let choose_store = || self.choose(&all, |it| it.tip.group.is_store && it.tip.group.cluster == cluster);
-        let Some(found) = archive.find(main, self.target)? else { return Err(self.unreachable(main, &all)) };
-        if found.is_beyond {
-            // After a write to the store, the typed state is taken to be idle rather than behind.
-            let in_store = choose_store().ok().map(|store| archive.find(store, self.target)).transpose()?.flatten();
-            if in_store.is_none_or(|found| found.is_beyond) {
-                return Err(self.unreachable(main, &all));
-            }
-        }
-        let mut state = archive.rebuild(main, machine, found.point.index)?;
+        let candidates = self.candidates(&all, |history| history.tip.group.is_store == wants_store);
+        let main = self.choose(&candidates, &all)?;
+        let found = self.locate(main, &all)?.ok_or_else(|| archive.unreachable(self.target, &[main], &all))?;
+        let end = archive.last_point(main, main.start()..=main.end())?;
+        let mut state = archive.rebuild(main, machine, found.point.index, &self.observer)?;
         let mut store = None;
         let mut store_point = None;
         if state.has_store() {
-            let history = choose_store().map_err(|error| match error {
+            let history = self.choose_store(main, &all).map_err(|error| match error {
                 ArchiveError::NotFound { .. } => ArchiveError::StoreMissing,
                 error => error,
             })?;
@@ -123,60 +153,152 @@ impl Replay {
                 (target, _) => Some(target),
             };
             let in_store = target.map(|target| archive.find(history, target)).transpose()?.flatten();
-            let index = store_point.insert(in_store.ok_or_else(|| self.unreachable(history, &all))?.point).index;
+            let in_store = in_store.ok_or_else(|| archive.unreachable(self.target, &[history], &all))?;
+            let index = store_point.insert(in_store.point).index;
             let (directory, machine) = Scratch::create(&self.scratch)?;
             scratch.push(directory);
-            store = Some(archive.rebuild(history, machine, index)?);
+            store = Some(archive.rebuild(history, machine, index, &self.observer)?);
         }
         let backup = state.backup(store.as_mut())?;
-        Ok(Replayed { point: found.point, store_point, backup, _states: (state, store), _scratch: scratch })
+        Ok(Replayed {
+            timeline: id_of(main, &all),
+            point: found.point,
+            end,
+            store_point,
+            backup,
+            _states: (state, store),
+            _scratch: scratch,
+        })
     }
 
-    /// Returns the only candidate, or the one that was chosen.
-    fn choose<'a>(
-        &self,
-        all: &'a [History],
-        is_candidate: impl Fn(&History) -> bool,
-    ) -> Result<&'a History, ArchiveError> {
-        let mut candidates: Vec<&History> = all.iter().filter(|history| is_candidate(history)).collect();
+    /// Returns the histories that fit, narrowed to the chosen timelines or else to the preferred cluster.
+    fn candidates<'a>(&self, all: &'a [History], fits: impl Fn(&History) -> bool) -> Vec<&'a History> {
+        let mut candidates = Vec::from_iter(all.iter().filter(|history| fits(history)));
         let is_chosen = |history: &&History| self.timelines.contains(&id_of(history, all));
+        let is_own = |history: &&History| Some(history.tip.group.cluster) == self.cluster;
+        let has_begun = |history: &&History| match self.target {
+            Until::Latest => true,
+            Until::Index(index) => history.start() <= index,
+            Until::Time(time) => {
+                history.segments.iter().any(|span| (1..=to_millis(time)).contains(&span.time))
+                    || matches!(self.archive.find(history, self.target), Ok(Some(_)))
+            }
+        };
         if candidates.iter().any(is_chosen) {
             candidates.retain(is_chosen);
         }
-        match candidates[..] {
-            [] => Err(ArchiveError::NotFound { requested: None }),
+        if candidates.iter().any(|history| is_own(history) && has_begun(history)) {
+            candidates.retain(is_own);
+        }
+        candidates
+    }
+
+    /// Returns the only candidate, or the only one that covers the target.
+    fn choose<'a>(&self, candidates: &[&'a History], all: &[History]) -> Result<&'a History, ArchiveError> {
+        let first = match candidates {
+            [] => return Err(ArchiveError::NotFound { requested: None }),
+            [only] => return Ok(only),
+            [first, ..] => first,
+        };
+        // Each timeline has its own end, and the groups of one process hold unrelated states.
+        let has_groups = candidates.iter().any(|history| history.tip.group.number != first.tip.group.number);
+        let mut covering = Vec::new();
+        for history in candidates {
+            if self.target == Until::Latest || has_groups || self.may_cover(history, all)? {
+                covering.push(*history);
+            }
+        }
+        match covering[..] {
+            [] => Err(self.archive.unreachable(self.target, candidates, all)),
             [history] => Ok(history),
-            _ => Err(ArchiveError::Ambiguous { timelines: candidates.iter().map(|it| id_of(it, all)).collect() }),
+            _ => Err(ArchiveError::Ambiguous { timelines: covering.iter().map(|it| id_of(it, all)).collect() }),
         }
     }
 
-    fn unreachable(&self, history: &History, all: &[History]) -> ArchiveError {
-        let timeline = match self.archive.describe(history, all) {
-            Ok(timeline) => timeline,
-            Err(error) => return error,
-        };
-        let ranges =
-            Vec::from_iter(timeline.ranges.iter().map(|range| format!("{} to {}", range.start(), range.end())));
-        let covered =
-            if ranges.is_empty() { "nothing, because it has no snapshot".to_owned() } else { ranges.join(", and ") };
-        ArchiveError::Unreachable { target: self.target, timeline: timeline.id, covered }
+    fn choose_store<'a>(&self, main: &History, all: &'a [History]) -> Result<&'a History, ArchiveError> {
+        let fits =
+            |history: &History| history.tip.group.is_store && history.tip.group.cluster == main.tip.group.cluster;
+        let candidates = self.candidates(all, fits);
+        // An index counts in the typed state's log, and an idle store covers no later time.
+        let ambiguous = || ArchiveError::Ambiguous { timelines: candidates.iter().map(|it| id_of(it, all)).collect() };
+        match self.choose(&candidates, all) {
+            _ if candidates.len() > 1 && matches!(self.target, Until::Index(_)) => Err(ambiguous()),
+            Err(ArchiveError::Unreachable { .. }) => Err(ambiguous()),
+            chosen => chosen,
+        }
+    }
+
+    /// Returns false only if the history certainly lacks the target, so that damage never selects another timeline.
+    fn may_cover(&self, history: &History, all: &[History]) -> Result<bool, ArchiveError> {
+        if let Until::Time(time) = self.target {
+            let related = all.iter().filter(|other| other.tip.group.cluster == history.tip.group.cluster);
+            let mut spans =
+                related.filter(|it| it.tip == history.tip || it.tip.group.is_store).flat_map(|it| &it.segments);
+            if spans.all(|span| span.time < to_millis(time)) {
+                return Ok(false);
+            }
+        }
+        match self.locate(history, all) {
+            Ok(found) => Ok(found.is_some()),
+            Err(error @ ArchiveError::Store { .. }) => Err(error),
+            Err(_) => Ok(true),
+        }
+    }
+
+    /// Returns the target's place in a history, if it can be restored.
+    fn locate(&self, history: &History, all: &[History]) -> Result<Option<Found>, ArchiveError> {
+        let Some(found) = self.archive.find(history, self.target)? else { return Ok(None) };
+        if !found.is_beyond {
+            return Ok(Some(found));
+        }
+        if history.tip.group.is_store || self.is_superseded(history, all) {
+            return Ok(None);
+        }
+        // After a write to the store, the typed state is taken to be idle rather than behind.
+        let store = self.choose_store(history, all).ok();
+        let in_store = store.map(|store| self.archive.find(store, self.target)).transpose()?.flatten();
+        Ok(in_store.filter(|in_store| !in_store.is_beyond).map(|_| found))
+    }
+
+    /// Returns whether the group has gone on in another timeline, so that this one's silence proves nothing.
+    fn is_superseded(&self, history: &History, all: &[History]) -> bool {
+        !self.timelines.contains(&id_of(history, all))
+            && all.iter().any(|other| other.tip.group == history.tip.group && other.end() > history.end())
     }
 }
 
 impl Archive {
+    /// Returns the error for a target that none of the candidates covers.
+    pub(crate) fn unreachable(&self, target: Until, candidates: &[&History], all: &[History]) -> ArchiveError {
+        let describe = |history: &&History| {
+            let timeline = self.describe(history, all)?;
+            let ranges = timeline.ranges.iter().map(|range| format!("{} to {}", range.start(), range.end()));
+            let ranges = Vec::from_iter(ranges).join(", and ");
+            Ok((timeline.id, if ranges.is_empty() { "nothing, because it has no snapshot".to_owned() } else { ranges }))
+        };
+        let mut described = match candidates.iter().map(describe).collect::<Result<Vec<_>, _>>() {
+            Ok(described) => described.into_iter(),
+            Err(error) => return error,
+        };
+        let Some((timeline, covered)) = described.next() else { return ArchiveError::NotFound { requested: None } };
+        let covered = described.fold(covered, |text, (id, covered)| format!("{text}; timeline {id} covers {covered}"));
+        ArchiveError::Unreachable { target, timeline, covered }
+    }
+
     /// Replays up to `index`, which must be restorable, from the newest intact snapshot.
     fn rebuild(
         &self,
         history: &History,
         machine: Box<dyn StateMachine>,
         index: Index,
+        observer: &Observer,
     ) -> Result<StagedState, ArchiveError> {
         let start = history.range_with(index).map_or(index, |range| *range.start());
         let mut damage = None;
         for base in history.bases_in(start..=index).rev() {
             // A state machine may not survive a failed installation, so the snapshot is read twice.
             match self.check_base(base) {
-                Ok(head) => return self.replay_from(history, base, head, machine, index),
+                Ok(head) => return self.replay_from(history, base, head, machine, index, observer),
                 Err(error) if error.is_unreadable() => {
                     tracing::warn!(%error, "trying an earlier snapshot");
                     damage.get_or_insert(error);
@@ -194,6 +316,7 @@ impl Archive {
         head: Head,
         machine: Box<dyn StateMachine>,
         index: Index,
+        Observer(report): &Observer,
     ) -> Result<StagedState, ArchiveError> {
         if head.machine.kind != machine.kind() {
             return Err(ArchiveError::WrongMachine {
@@ -208,13 +331,23 @@ impl Archive {
             term: Term(head.term),
             format: head.format,
         };
-        let mut snapshot = PartReader { archive: self, names: base.parts(), part: Bytes::new(), failure: None };
+        let next = base.index.next();
+        let total = history.segments_in(next..=index).map(|span| span.bytes).fold(base.bytes, u64::saturating_add);
+        let part_bytes = base.bytes / base.parts.max(1);
+        let names = base.parts().zip(0..).map(|(name, number)| {
+            report(number * part_bytes, total);
+            name
+        });
+        let mut snapshot = PartReader { archive: self, names, part: Bytes::new(), failure: None };
         let installed = StagedState::install(machine, origin, &mut snapshot);
         let mut state = snapshot.failure.map_or(installed.map_err(ArchiveError::from), Err)?;
-        let next = base.index.next();
+        let mut done = base.bytes;
+        report(done, total);
         for span in history.segments_in(next..=index) {
             let entries = self.read_segment(&span.name)?.entries;
             state.apply(&Vec::from_iter(entries.iter().filter_map(|batch| batch.slice(next, index))))?;
+            done = done.saturating_add(span.bytes);
+            report(done, total);
         }
         Ok(state)
     }
@@ -269,7 +402,9 @@ impl Drop for Scratch {
 /// A rebuilt state, which reads as a backup for [`Recovery::restore`](coracle::Recovery::restore). Dropping it deletes
 /// the temporary data.
 pub struct Replayed {
+    timeline: TimelineId,
     point: Point,
+    end: Point,
     store_point: Option<Point>,
     // Each field must be dropped before the next one.
     backup: Box<dyn Read + Send>,
@@ -278,6 +413,16 @@ pub struct Replayed {
 }
 
 impl Replayed {
+    /// Returns the timeline that was replayed.
+    pub fn timeline(&self) -> TimelineId {
+        self.timeline
+    }
+
+    /// Returns the last entry in that timeline.
+    pub fn end(&self) -> Point {
+        self.end
+    }
+
     /// Returns the point that the state has reached.
     pub fn point(&self) -> Point {
         self.point

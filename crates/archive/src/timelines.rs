@@ -1,6 +1,11 @@
 //! Lists an archive's timelines, and tells a deposed leader's late uploads from a clone's history.
 
-use std::{cmp::Reverse, collections::BTreeSet, ops::RangeInclusive};
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    io::{self, ErrorKind},
+    ops::RangeInclusive,
+};
 
 use coracle::core::{ClusterId, EntryBatch, Index};
 
@@ -8,6 +13,7 @@ use crate::{
     Archive, ArchiveError, Point, TimelineId,
     catalog::{self, History, Listed},
     name::Name,
+    store::retry,
 };
 
 /// One history of one Raft group.
@@ -63,7 +69,9 @@ impl Archive {
     /// Returns the objects below `folder`, sorted by name.
     pub(crate) fn list(&self, folder: &str) -> Result<Vec<Listed>, ArchiveError> {
         let failed = |source| ArchiveError::Store { operation: "list the archive".to_owned(), source };
-        let objects = self.store.list(folder).map_err(failed)?.into_iter();
+        // This is a reader's first request, so the address is probably wrong, and no progress is lost.
+        let is_final = |error: &io::Error| error.kind() == ErrorKind::ConnectionRefused;
+        let objects = retry(self.retry_timeout, is_final, || self.store.list(folder)).map_err(failed)?.into_iter();
         let mut objects: Vec<Listed> = objects
             .filter_map(|it| Some(Listed { name: Name::parse(&it.name)?, bytes: it.bytes, modified: it.modified }))
             .collect();

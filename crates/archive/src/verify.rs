@@ -1,15 +1,19 @@
 //! Checks every object in an archive, and replays the key-value data.
 
-use std::path::Path;
+use std::{ops::RangeInclusive, path::Path};
 
 use coracle::{core::Index, storage::MachineKind};
 
 use crate::{
-    Archive, ArchiveError, Timeline, catalog::History, name::Name, object::damaged, replay::Scratch,
-    timelines::are_related,
+    Archive, ArchiveError, Timeline, TimelineId, Until,
+    catalog::History,
+    name::Name,
+    object::damaged,
+    replay::{Observer, Scratch},
+    timelines::{are_related, id_of},
 };
 
-/// A timeline whose objects are all intact.
+/// A timeline whose objects are all intact, and whose end can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verified {
@@ -19,35 +23,71 @@ pub struct Verified {
     pub is_replayed: bool,
 }
 
+/// The result of checking one timeline.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Findings {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// Whether all its entries were applied, which is tried only for the key-value store, and only without damage.
+    pub is_replayed: bool,
+    /// The indexes after its first snapshot that cannot be restored. A long outage leaves a gap without any damage.
+    pub gaps: Vec<RangeInclusive<Index>>,
+    /// All missing and unreadable objects, a failed replay, and [`ArchiveError::Unreachable`] if the end is in a gap.
+    pub errors: Vec<ArchiveError>,
+}
+
 impl Archive {
-    /// Reads every timeline's objects, and replays those of the key-value store in a temporary directory below
+    /// Like [`Archive::check`] for all timelines, but fails if that finds an error.
+    ///
+    /// # Errors
+    /// Returns the first error that was found.
+    pub fn verify(&self, scratch: &Path) -> Result<Vec<Verified>, ArchiveError> {
+        let verify = |Findings { timeline, is_replayed, errors, .. }| {
+            errors.into_iter().next().map_or(Ok(Verified { timeline, is_replayed }), Err)
+        };
+        self.check(None, scratch)?.into_iter().map(verify).collect()
+    }
+
+    /// Reads the objects in one timeline or in all, and replays the key-value store in a temporary directory below
     /// `scratch`.
     ///
     /// # Errors
-    /// Returns the first damage that it finds. Also fails if the archive is empty.
-    pub fn verify(&self, scratch: &Path) -> Result<Vec<Verified>, ArchiveError> {
+    /// Fails if the store cannot be read, if the keys are wrong, or if there is no such timeline.
+    pub fn check(&self, timeline: Option<TimelineId>, scratch: &Path) -> Result<Vec<Findings>, ArchiveError> {
         let all = self.open()?;
-        if all.is_empty() {
-            return Err(ArchiveError::NotFound { requested: None });
+        let chosen = Vec::from_iter(all.iter().filter(|history| timeline.is_none_or(|id| id == id_of(history, &all))));
+        if chosen.is_empty() {
+            return Err(ArchiveError::NotFound { requested: timeline });
         }
-        let verify = |history| {
-            check_ancestry(history, &all)?;
-            self.check_objects(history)?;
-            Ok(Verified { is_replayed: self.replay_ranges(history, scratch)?, timeline: self.describe(history, &all)? })
+        let check = |history: &History| {
+            let mut errors = missing_entries(history, &all);
+            errors.extend(self.unreadable_objects(history)?);
+            let replayed = if errors.is_empty() { self.replay_ranges(history, scratch) } else { Ok(false) };
+            let is_replayed = keep_error(replayed, &mut errors)?.unwrap_or(false);
+            if history.range_with(history.end()).is_none() {
+                errors.push(self.unreachable(Until::Latest, &[history], &all));
+            }
+            Ok(Findings { timeline: self.describe(history, &all)?, is_replayed, gaps: gaps(history), errors })
         };
-        all.iter().map(verify).collect()
+        chosen.into_iter().map(check).collect()
     }
 
-    fn check_objects(&self, history: &History) -> Result<(), ArchiveError> {
-        for (earlier, later) in history.segments.iter().zip(history.segments.iter().skip(1)) {
-            let run = later.name.run;
-            let is_known_gap = (run.fork, run.first) == (earlier.last, later.first);
-            if earlier.last.next() != later.first && !is_known_gap {
-                return Err(missing_before(&later.name, earlier.last));
+    fn unreadable_objects(&self, history: &History) -> Result<Vec<ArchiveError>, ArchiveError> {
+        let mut errors = Vec::new();
+        for span in &history.segments {
+            keep_error(self.read_segment(&span.name), &mut errors)?;
+        }
+        for base in &history.bases {
+            if base.is_complete {
+                base.parts().try_for_each(|part| keep_error(self.get(&part), &mut errors).map(drop))?;
+                keep_error(self.read_head(base), &mut errors)?;
+            } else {
+                // This stops at the first missing part, because the name may claim any number.
+                keep_error(self.check_base(base), &mut errors)?;
             }
         }
-        history.segments.iter().try_for_each(|span| self.read_segment(&span.name).map(drop))?;
-        history.bases.iter().try_for_each(|base| self.check_base(base).map(drop))
+        Ok(errors)
     }
 
     /// Returns whether the history belongs to the key-value store, and has a range to replay.
@@ -60,20 +100,41 @@ impl Archive {
                 return Ok(false);
             }
             let (_scratch, machine) = Scratch::create(scratch)?;
-            self.replay_from(history, base, head, machine, *range.end())?;
+            self.replay_from(history, base, head, machine, *range.end(), &Observer::default())?;
             is_replayed = true;
         }
         Ok(is_replayed)
     }
 }
 
-/// Fails if a history has lost the objects that connect it to an earlier part of its timeline.
-fn check_ancestry(history: &History, all: &[History]) -> Result<(), ArchiveError> {
-    let earlier = all.iter().find(|other| are_related(other, history) && other.end().next() < history.start());
-    match earlier.zip(history.segments.first()) {
-        Some((earlier, first)) => Err(missing_before(&first.name, earlier.end())),
-        None => Ok(()),
+/// Adds an error to the findings, unless the store has failed, which says nothing about the archive.
+fn keep_error<T>(result: Result<T, ArchiveError>, errors: &mut Vec<ArchiveError>) -> Result<Option<T>, ArchiveError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error @ ArchiveError::Store { .. }) => Err(error),
+        Err(error) => {
+            errors.push(error);
+            Ok(None)
+        }
     }
+}
+
+/// Returns an error for each hole that no leader has declared, including one after an earlier part of the timeline.
+fn missing_entries(history: &History, all: &[History]) -> Vec<ArchiveError> {
+    let earlier = all.iter().find(|other| are_related(other, history) && other.end().next() < history.start());
+    let lost = earlier.zip(history.segments.first()).map(|(earlier, first)| missing_before(&first.name, earlier.end()));
+    // Interrupted pruning may leave holes before the first snapshot.
+    let kept = history.bases.first().map_or(Index::ZERO, |base| base.index);
+    let holes = history.segments.iter().zip(history.segments.iter().skip(1)).filter(|(earlier, later)| {
+        let is_declared = (later.name.run.fork, later.name.run.first) == (earlier.last, later.first);
+        earlier.last.next() != later.first && !is_declared && later.first > kept
+    });
+    lost.into_iter().chain(holes.map(|(earlier, later)| missing_before(&later.name, earlier.last))).collect()
+}
+
+fn gaps(history: &History) -> Vec<RangeInclusive<Index>> {
+    let ends = history.ranges().skip(1).map(|range| range.start().prev()).chain([history.end()]);
+    history.ranges().zip(ends).map(|(range, end)| range.end().next()..=end).filter(|gap| !gap.is_empty()).collect()
 }
 
 fn missing_before(name: &Name, last_found: Index) -> ArchiveError {

@@ -1,25 +1,37 @@
 //! The options for an S3 store, and their checks.
 
 use std::{
+    collections::BTreeMap,
     env, fmt,
     io::{self, ErrorKind},
     sync::Arc,
 };
 
 use object_store::{
-    ClientConfigKey, RetryConfig, StaticCredentialProvider,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential},
+    RetryConfig, StaticCredentialProvider,
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider, Checksum},
     path::Path,
 };
 use url::Url;
 
-use super::{RequestThread, S3, TIMEOUT};
+use super::{
+    RequestThread, S3,
+    credentials::{CredentialsFile, checked},
+    transport::{Connector, TIMEOUT},
+};
+
+/// Number of retries that hide a single failed request. Longer failures are left to the caller.
+pub(super) const QUICK_RETRIES: usize = 3;
 
 /// Options for an [`S3`] store.
 ///
 /// The defaults come from the usual environment variables: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
 /// `AWS_SESSION_TOKEN`, `AWS_REGION` and `AWS_ENDPOINT_URL`. The other `AWS_*` variables of the `object_store` crate
 /// apply too, but profiles in `~/.aws` do not. For a private CA, set `SSL_CERT_FILE`.
+///
+/// Without an access key or discovery, each request reads `AWS_PROFILE` from `AWS_SHARED_CREDENTIALS_FILE`, so that
+/// another program can renew a session token. Uploads have a SHA-256 checksum, unless
+/// `AWS_REQUEST_CHECKSUM_CALCULATION` is `when_required`.
 #[derive(Clone)]
 #[must_use = "a builder does nothing until it is built"]
 pub struct S3Builder {
@@ -27,6 +39,7 @@ pub struct S3Builder {
     options: AmazonS3Builder,
     /// The access key's ID and secret, which replace all credentials in the environment.
     credentials: Option<[String; 2]>,
+    credentials_file: Option<CredentialsFile>,
     discovers_credentials: bool,
 }
 
@@ -39,14 +52,25 @@ impl S3Builder {
 
     /// Unlike `AmazonS3Builder::from_env`, this ignores empty variables, and the line break that a secret from a file
     /// often ends in.
-    fn with_variables(url: String, variables: impl Iterator<Item = (String, String)>) -> S3Builder {
+    pub(super) fn with_variables(url: String, variables: impl Iterator<Item = (String, String)>) -> S3Builder {
+        let variables = variables.map(|(name, value)| (name, value.trim().to_owned()));
+        let variables =
+            BTreeMap::from_iter(variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()));
         let mut options = AmazonS3Builder::new();
-        for (name, value) in variables.filter(|(name, value)| name.starts_with("AWS_") && !value.trim().is_empty()) {
+        if !variables.get("AWS_REQUEST_CHECKSUM_CALCULATION").is_some_and(|it| it.eq_ignore_ascii_case("when_required"))
+        {
+            // Buckets with Object Lock require one.
+            options = options.with_checksum_algorithm(Checksum::SHA256);
+        }
+        for (name, value) in &variables {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
-                options = options.with_config(key, value.trim());
+                options = options.with_config(key, value);
             }
         }
-        S3Builder { url, options, credentials: None, discovers_credentials: false }
+        let profile = variables.get("AWS_PROFILE").map_or("default", String::as_str).to_owned();
+        let credentials_file =
+            variables.get("AWS_SHARED_CREDENTIALS_FILE").map(|path| CredentialsFile { path: path.clone(), profile });
+        S3Builder { url, options, credentials: None, credentials_file, discovers_credentials: false }
     }
 
     /// Sets the URL of a server other than Amazon's. With `http://`, requests are signed but not encrypted.
@@ -77,49 +101,62 @@ impl S3Builder {
     pub fn build(self) -> io::Result<S3> {
         let (bucket, root) = parse_url(&self.url)?;
         let mut options = self.options.clone().with_bucket_name(bucket);
-        if let Some(credential) = self.static_credential()? {
-            options = options.with_credentials(Arc::new(StaticCredentialProvider::new(credential)));
-        }
         let mut place = self.url.clone();
         if let Some(endpoint) = self.get(Key::S3Endpoint).or_else(|| self.get(Key::Endpoint)) {
-            let endpoint = parse_endpoint(&endpoint)?;
+            let mut endpoint = parse_endpoint(&endpoint)?;
+            if self.is_enabled(Key::VirtualHostedStyleRequest) {
+                // `object_store` expects the bucket in the host name. An IP address has no room for it.
+                options = options.with_virtual_hosted_style_request(endpoint.domain().is_some());
+                if let Some(host) = endpoint.domain().filter(|host| !host.starts_with(&format!("{bucket}."))) {
+                    let host = format!("{bucket}.{host}");
+                    endpoint.set_host(Some(&host)).map_err(|_| invalid(format!("invalid S3 host {host:?}")))?;
+                }
+            }
             place += &format!(" at {}", endpoint.origin().ascii_serialization());
-            options = options.with_allow_http(endpoint.scheme() == "http").with_config(Key::S3Endpoint, endpoint);
+            options = options
+                .with_allow_http(endpoint.scheme() == "http")
+                .with_config(Key::S3Endpoint, endpoint.as_str().trim_end_matches('/'));
         }
         let region = self.get(Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
         if !is_plain_name(&region) {
             return Err(invalid(format!("invalid S3 region {region:?}")));
         }
-        let options = options
-            .with_region(region)
-            // Each request has a shorter timeout that depends on its size.
-            .with_config(Key::Client(ClientConfigKey::Timeout), "1h")
-            .with_retry(RetryConfig { max_retries: 3, retry_timeout: TIMEOUT / 2, ..RetryConfig::default() });
-        let bucket = options.build().map_err(|error| invalid(format!("invalid S3 options: {error}")))?;
-        Ok(S3 { place, bucket, root, requests: Arc::new(RequestThread::start()?) })
+        let retry = RetryConfig { max_retries: QUICK_RETRIES, retry_timeout: TIMEOUT / 2, ..RetryConfig::default() };
+        let options = options.with_region(region).with_retry(retry);
+        let credentials = self.credential_provider(&options)?;
+        let bucket = connect(options.with_credentials(credentials).with_http_connector(Connector))?;
+        let has_sorted_listings = !self.is_enabled(Key::S3Express);
+        Ok(S3 { place, bucket, root, has_sorted_listings, requests: Arc::new(RequestThread::start()?) })
     }
 
     fn get(&self, key: Key) -> Option<String> {
         self.options.get_config_value(&key)
     }
 
-    /// Returns the access key, or `None` if credentials are to be discovered.
+    /// Reads a switch as `object_store` does.
+    fn is_enabled(&self, key: Key) -> bool {
+        self.get(key).is_some_and(|value| matches!(&*value.to_ascii_lowercase(), "1" | "true" | "on" | "yes" | "y"))
+    }
+
+    fn credential_provider(&self, options: &AmazonS3Builder) -> io::Result<AwsCredentialProvider> {
+        match (self.static_credential()?, &self.credentials_file) {
+            (Some(credential), _) => Ok(Arc::new(StaticCredentialProvider::new(credential))),
+            // Metadata services are not S3 servers, so they get the default transport.
+            (None, _) if self.discovers_credentials => Ok(connect(options.clone())?.credentials().clone()),
+            (None, Some(file)) => file.read().map(|_| Arc::new(file.clone()) as _),
+            (None, None) => Err(no_credentials()),
+        }
+    }
+
+    /// Returns the access key, if one was given.
     fn static_credential(&self) -> io::Result<Option<AwsCredential>> {
         let credential = match (self.credentials.clone(), self.get(Key::AccessKeyId), self.get(Key::SecretAccessKey)) {
             (Some([key_id, secret_key]), ..) => AwsCredential { key_id, secret_key, token: None },
             (None, Some(key_id), Some(secret_key)) => AwsCredential { key_id, secret_key, token: self.get(Key::Token) },
-            (None, None, None) if self.discovers_credentials => return Ok(None),
-            _ => {
-                let fix = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or enable credential discovery";
-                return Err(invalid(format!("no S3 credentials; {fix}")));
-            }
+            (None, None, None) => return Ok(None),
+            _ => return Err(no_credentials()),
         };
-        // The client panics if it cannot put these into a header.
-        let is_graphic = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
-        if !is_graphic(&credential.key_id) || !credential.token.as_deref().is_none_or(is_graphic) {
-            return Err(invalid("the S3 access key ID or session token contains an invalid character"));
-        }
-        Ok(Some(credential))
+        checked(credential).map(Some)
     }
 }
 
@@ -127,6 +164,14 @@ impl fmt::Debug for S3Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("S3Builder").finish_non_exhaustive()
     }
+}
+
+fn connect(options: AmazonS3Builder) -> io::Result<AmazonS3> {
+    options.build().map_err(|error| invalid(format!("invalid S3 options: {error}")))
+}
+
+fn no_credentials() -> io::Error {
+    invalid("no S3 credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or enable credential discovery")
 }
 
 /// Returns the bucket and the folder. Errors do not quote the URL, which may contain credentials.
@@ -159,6 +204,8 @@ fn invalid(why: impl Into<String>) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use object_store::signer::Signer;
+
     use super::*;
 
     fn with_variables(url: &str, variables: &[(&str, &str)]) -> S3Builder {
@@ -176,6 +223,21 @@ mod tests {
         assert_eq!(builder.get(Key::Endpoint), None);
         let found = builder.credentials("own", "secret").static_credential().unwrap().unwrap();
         assert_eq!((&*found.key_id, found.token), ("own", None));
+    }
+
+    #[tokio::test]
+    async fn virtual_hosted_endpoint_names_the_bucket() {
+        for (endpoint, expected) in [
+            ("http://s3.invalid:9000", "http://backups.s3.invalid:9000/shop/a?"),
+            ("http://backups.s3.invalid", "http://backups.s3.invalid/shop/a?"),
+            ("http://127.0.0.1:9000", "http://127.0.0.1:9000/backups/shop/a?"),
+        ] {
+            let builder = with_variables("s3://backups/shop", &[("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")]);
+            let store = builder.endpoint(endpoint).credentials("id", "hush").build().unwrap();
+            // Signing sends no request.
+            let url = store.bucket.signed_url("GET".parse().unwrap(), &store.path("a"), TIMEOUT).await.unwrap();
+            assert!(url.as_str().starts_with(expected), "{url}");
+        }
     }
 
     #[test]

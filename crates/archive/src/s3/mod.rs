@@ -1,28 +1,28 @@
 //! An archive in Amazon S3 or a compatible store.
 
 mod builder;
+mod credentials;
+mod listing;
+#[cfg(test)]
+mod tests;
+mod transport;
 
 use std::{
     error::Error,
-    fmt,
-    io::{self, ErrorKind},
-    iter,
+    fmt, io, iter,
     sync::{Arc, mpsc},
-    time::Duration,
 };
 
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{ObjectStore as _, ObjectStoreExt, aws::AmazonS3, path::Path};
 use tokio::runtime::{self, Runtime};
 
 pub use self::builder::S3Builder;
-use crate::{ObjectStore, StoredObject, object::STORED_BYTES_MAX};
+use self::transport::{Failure, REASON_CHARS_MAX};
+use crate::{ObjectStore, StoredObject};
 
-/// Time that the store may take for a response, or for the next piece of one.
-const TIMEOUT: Duration = Duration::from_secs(20);
-/// The slowest link on which an upload does not time out.
-const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 128 << 10;
-const REASON_CHARS_MAX: usize = 200;
+/// Maximum number of objects in a `DeleteObjects` request.
+const DELETED_OBJECTS_MAX: usize = 1000;
 
 /// Keeps the objects in a bucket of Amazon S3 or a compatible store. Cloning is cheap.
 ///
@@ -41,6 +41,8 @@ pub struct S3 {
     place: String,
     bucket: AmazonS3,
     root: Path,
+    /// False for S3 Express, which cannot list the keys after a given one.
+    has_sorted_listings: bool,
     requests: Arc<RequestThread>,
 }
 
@@ -55,11 +57,17 @@ impl S3 {
     }
 
     /// Runs a request and waits for it, which works inside and outside of a runtime.
-    fn run<T: Send + 'static>(&self, request: impl Future<Output = io::Result<T>> + Send + 'static) -> io::Result<T> {
+    fn run<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = object_store::Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
         let (sender, result) = mpsc::channel();
-        self.requests.handle.spawn(async move { sender.send(request.await) });
-        let result = result.recv().unwrap_or_else(|_| Err(io::Error::other("the S3 client has failed")));
-        result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.place)))
+        self.requests.handle.spawn(async move { drop(sender.send(request.await)) });
+        let other = |reason: &str| io::Error::other(format!("{}: {reason}", self.place));
+        result.recv().map_err(|_| other("the S3 client has failed"))?.map_err(|error| {
+            let failure = root_cause(&error).downcast_ref::<Failure>();
+            failure.map_or_else(|| other(&reason(&error)), |failure| failure.to_io(&self.place))
+        })
     }
 }
 
@@ -67,45 +75,29 @@ impl ObjectStore for S3 {
     fn put(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let bucket = self.bucket.clone();
         let path = self.path(name);
-        let limit = TIMEOUT + Duration::from_secs(content.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
         let content = content.to_vec();
-        self.run(async move { within(limit, bucket.put(&path, content.into())).await.map(drop) })
+        self.run(async move { bucket.put(&path, content.into()).await.map(drop) })
     }
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let bucket = self.bucket.clone();
         let path = self.path(name);
-        self.run(async move {
-            let object = within(TIMEOUT, bucket.get(&path)).await?;
-            let mut content = Vec::with_capacity(object.meta.size.min(STORED_BYTES_MAX) as usize);
-            let mut pieces = object.into_stream();
-            // A longer object is damaged, which its decoder reports.
-            while (content.len() as u64) < STORED_BYTES_MAX
-                && let Some(piece) = within(TIMEOUT, pieces.try_next()).await?
-            {
-                content.extend_from_slice(&piece);
-            }
-            Ok(content)
-        })
+        self.run(async move { bucket.get(&path).await?.bytes().await.map(Vec::from) })
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<StoredObject>> {
-        let root = self.root.clone();
-        let mut listing = self.bucket.list(Some(&self.path(folder)));
-        self.run(async move {
-            let mut objects = Vec::new();
-            while let Some(object) = within(TIMEOUT, listing.try_next()).await? {
-                let Some(name) = object.location.prefix_match(&root).map(Path::from_iter) else { continue };
-                objects.push(StoredObject::new(name.into(), object.size, object.last_modified.into()));
-            }
-            Ok(objects)
-        })
+        self.list_folder(folder)
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
-        let bucket = self.bucket.clone();
-        let path = self.path(name);
-        self.run(async move { within(TIMEOUT, bucket.delete(&path)).await })
+        self.delete_many(&[name.to_owned()])
+    }
+
+    fn delete_many(&self, names: &[String]) -> io::Result<()> {
+        names.chunks(DELETED_OBJECTS_MAX).try_for_each(|names| {
+            let paths = Vec::from_iter(names.iter().map(|name| Ok(self.path(name))));
+            self.run(self.bucket.delete_stream(stream::iter(paths).boxed()).try_for_each(async |_| Ok(())))
+        })
     }
 }
 
@@ -138,50 +130,14 @@ impl Drop for RequestThread {
     }
 }
 
-async fn within<T>(limit: Duration, step: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-    let timed_out = |_| io::Error::new(ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()));
-    tokio::time::timeout(limit, step).await.map_err(timed_out)?.map_err(|error| {
-        let is_missing = matches!(error, object_store::Error::NotFound { .. });
-        io::Error::new(if is_missing { ErrorKind::NotFound } else { ErrorKind::Other }, reason(&error))
-    })
+fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error)
 }
 
-/// Returns an error's root cause. Of an XML body it keeps only the code, because S3 repeats session tokens there.
+/// Describes an error's root cause. Of a credential service's response it keeps only the code, which holds no token.
 fn reason(error: &(dyn Error + 'static)) -> String {
-    let text = iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string();
+    let text = root_cause(error).to_string();
     let start = text.chars().take_while(|it| !matches!(it, '<' | '{') && !it.is_control());
     let code = text.split_once("<Code>").map_or("", |(_, rest)| rest).chars().take_while(char::is_ascii_alphanumeric);
     String::from_iter(start.chain(code).take(REASON_CHARS_MAX)).trim_end_matches([':', ' ']).to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{
-        io::{BufRead, BufReader, Write},
-        net::TcpListener,
-        thread,
-    };
-
-    use super::*;
-
-    #[tokio::test]
-    async fn c40_error_names_the_code_but_not_the_token_in_a_response() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let server = thread::spawn(move || {
-            let (mut stream, _) = listener.accept().unwrap();
-            let head = BufReader::new(&stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
-            let head = Vec::from_iter(head);
-            let body = "<?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code><Token-0>hush</Token-0></Error>";
-            write!(stream, "HTTP/1.1 400 Bad Request\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
-            head
-        });
-        let builder = S3::builder("s3://backups/my shop/").endpoint(endpoint).credentials("id", "hush");
-        assert!(!format!("{builder:?}").contains("hush"));
-        let store = builder.build().unwrap();
-        let error = store.get("a/b").unwrap_err().to_string();
-        assert!(error.ends_with("400 Bad Request: ExpiredToken"), "{error}");
-        assert!(!format!("{error} {store:?}").contains("hush"));
-        assert_eq!(server.join().unwrap()[0], "GET /backups/my%20shop/a/b HTTP/1.1");
-    }
 }

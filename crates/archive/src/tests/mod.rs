@@ -1,14 +1,17 @@
 //! Whole clusters that archive to memory, on tokio's paused clock.
 
+mod choice;
+mod clocks;
 mod clones;
 mod damage;
 mod keys;
 mod restores;
 mod retention;
+mod stores;
 mod typed;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Read},
     sync::{Arc, LazyLock},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -22,7 +25,7 @@ use coracle::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::{Archive, ArchiveError, ObjectStore, Replay, StoredObject, Until};
+use crate::{Archive, ArchiveError, ColdObject, ObjectStore, Replay, StoredObject, Until};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -43,6 +46,11 @@ struct Bucket(Arc<Mutex<Contents>>);
 struct Contents {
     objects: BTreeMap<String, (Vec<u8>, SystemTime)>,
     is_down: bool,
+    /// Errors for the next requests, last first.
+    failures: Vec<io::ErrorKind>,
+    cold: BTreeSet<String>,
+    /// The size of each batch of deletions.
+    batches: Vec<usize>,
     /// The uploads that have failed, and may still arrive.
     delayed: BTreeMap<String, Vec<u8>>,
 }
@@ -73,6 +81,9 @@ impl Bucket {
 
     fn reach<T>(&self, work: impl FnOnce(&mut Contents) -> T) -> io::Result<T> {
         let mut contents = self.0.lock();
+        if let Some(kind) = contents.failures.pop() {
+            return Err(kind.into());
+        }
         if contents.is_down { Err(io::Error::other("the bucket is down")) } else { Ok(work(&mut contents)) }
     }
 }
@@ -85,6 +96,9 @@ impl ObjectStore for Bucket {
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let object = self.reach(|contents| contents.objects.get(name).cloned())?;
+        if self.0.lock().cold.contains(name) {
+            return Err(io::Error::other(ColdObject));
+        }
         Ok(object.ok_or(io::ErrorKind::NotFound)?.0)
     }
 
@@ -99,6 +113,11 @@ impl ObjectStore for Bucket {
 
     fn delete(&self, name: &str) -> io::Result<()> {
         self.reach(|contents| drop(contents.objects.remove(name)))
+    }
+
+    fn delete_many(&self, names: &[String]) -> io::Result<()> {
+        self.0.lock().batches.push(names.len());
+        names.iter().try_for_each(|name| self.delete(name))
     }
 }
 
@@ -118,6 +137,10 @@ fn memory_store() -> Arc<dyn Store> {
 fn single(store: &Arc<dyn Store>) -> Builder {
     let builder = Node::builder().address("/memory/1").network(&MemoryNetwork::new()).store(store.clone());
     builder.heartbeat_interval(10 * SECOND).election_timeout(50 * SECOND..=MINUTE).verify_interval(None)
+}
+
+fn short_log(builder: Builder) -> Builder {
+    builder.options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (8, 1))
 }
 
 fn restored_store(backup: impl Read) -> Arc<dyn Store> {

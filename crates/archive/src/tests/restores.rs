@@ -6,10 +6,6 @@ use futures_util::future::try_join_all;
 
 use super::*;
 
-fn short_log(builder: Builder) -> Builder {
-    builder.options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (8, 1))
-}
-
 #[tokio::test(start_paused = true)]
 async fn c40_every_second_is_restorable_through_elections_and_an_outage() {
     let bucket = Bucket::default();
@@ -52,11 +48,20 @@ async fn restore_undoes_a_clear_and_rejects_targets_outside_the_archive() {
     sleep(MINUTE).await;
 
     let archive = bucket.archive();
-    let backup = archive.replay(Until::Index(Index(revision.0))).key_values().unwrap();
+    let progress = Arc::new(Mutex::new(Vec::new()));
+    let replay = archive.replay(Until::Index(Index(revision.0))).on_progress({
+        let progress = progress.clone();
+        move |done, total| progress.lock().push((done, total))
+    });
+    let backup = replay.key_values().unwrap();
+    let progress = progress.lock().clone();
+    assert!(progress.is_sorted() && matches!(progress[..], [(0, _), .., (done, total)] if done == total));
+    let end = backup.end();
     let restored = single(&restored_store(backup)).build().await.unwrap();
     assert_eq!(restored.db().get("boat").await.unwrap().unwrap(), "coracle");
     assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 0);
     let range = archive.timelines().unwrap().remove(0).ranges.remove(0);
+    assert_eq!(end, *range.end());
     for point in [range.start(), range.end()] {
         archive.replay(Until::Time(point.time.unwrap())).key_values().unwrap();
     }
@@ -84,6 +89,9 @@ async fn c40_long_outage_bounds_the_log_and_leaves_a_gap_that_no_restore_crosses
 
     let archive = bucket.archive();
     assert_eq!(archive.verify(&std::env::temp_dir()).unwrap()[0].timeline.ranges.len(), 2);
+    let findings = archive.check(None, &std::env::temp_dir()).unwrap().remove(0);
+    let ranges = &findings.timeline.ranges;
+    assert_eq!(findings.gaps, [ranges[0].end().index.next()..=ranges[1].start().index.prev()]);
     expect_restorable(&archive, before[10]);
     expect_restorable(&archive, after[20]);
     let refused = replayed_count(archive.replay(Until::Time(during[200].0)));
@@ -105,7 +113,7 @@ async fn c40_follower_keeps_the_times_of_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c40_time_is_refused_if_a_restart_or_a_clock_jump_has_made_it_unreliable() {
+async fn c40_time_is_refused_if_a_restart_has_lost_it_but_not_after_a_clock_jump() {
     let bucket = Bucket::default();
     let store = memory_store();
     let clocks: [fn() -> SystemTime; 4] = [now, now, || now() + 1000 * HOUR, now];
@@ -123,10 +131,9 @@ async fn c40_time_is_refused_if_a_restart_or_a_clock_jump_has_made_it_unreliable
     }
     expect_restorable(&bucket.archive(), record[1]);
     expect_restorable(&bucket.archive(), idle[1]);
-    for (time, _) in [record[0], record[3]] {
-        let refused = replayed_count(bucket.archive().replay(Until::Time(time)));
-        assert!(matches!(refused, Err(ArchiveError::UnknownTime { .. })), "{refused:?}");
-    }
+    expect_restorable(&bucket.archive(), record[3]);
+    let refused = replayed_count(bucket.archive().replay(Until::Time(record[0].0)));
+    assert!(matches!(refused, Err(ArchiveError::UnknownTime { .. })), "{refused:?}");
 }
 
 #[tokio::test(start_paused = true)]

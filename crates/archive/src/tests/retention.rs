@@ -37,6 +37,7 @@ async fn c40_pruning_keeps_the_window_and_never_relies_on_a_damaged_snapshot() {
     assert!(matches!(replayed_count(archive.replay(Until::Time(first.0))), Err(ArchiveError::Unreachable { .. })));
     record[4..].iter().for_each(|state| expect_restorable(&archive, *state));
     assert!(bucket.names(".base").len() >= 2);
+    assert!(bucket.0.lock().batches.iter().any(|size| *size > 1));
     archive.verify(&std::env::temp_dir()).unwrap();
 }
 

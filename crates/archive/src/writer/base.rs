@@ -91,8 +91,7 @@ impl Leader<'_> {
         };
         if let Err(failure) = uploading.await {
             // Pruning removes any part that this misses.
-            let _ =
-                self.writer.blocking(move |archive| (0..parts).try_for_each(|it| archive.delete(&part_name(it)))).await;
+            let _ = self.writer.blocking(move |archive| archive.delete((0..parts).map(part_name))).await;
             return Err(failure);
         }
         self.put(Name { run, file: File::Base { index, id, parts } }, head.encode().into()).await;

@@ -57,7 +57,9 @@ enum Failure {
 
 impl Archiver for Archive {
     fn run(&self, group: ArchivedGroup) -> BoxFuture<'static, ()> {
-        let writer = Writer { archive: self.clone(), group, notes: Mutex::default() };
+        // The writer has its own retries, and reports each failure at once.
+        let archive = Archive { retry_timeout: Duration::ZERO, ..self.clone() };
+        let writer = Writer { archive, group, notes: Mutex::default() };
         Box::pin(async move {
             tokio::select! {
                 biased;

@@ -1,6 +1,9 @@
 //! Checks the archive once an hour, and deletes the objects that no restore within the window needs.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime},
+};
 
 use coracle::storage::internal::simulator::limit;
 use tokio::time::sleep;
@@ -93,7 +96,7 @@ impl Archive {
         };
         for base in history.bases_in(history.start()..=history.end()).rev().skip(1).filter(is_old) {
             let names = objects.iter().map(|object| object.name);
-            let mut outdated = Vec::from_iter(
+            let outdated = Vec::from_iter(
                 names.filter(|name| name.run.timeline == history.tip.timeline && name.end() < base.index),
             );
             if outdated.is_empty() {
@@ -101,6 +104,8 @@ impl Archive {
             }
             match self.check_base(base) {
                 Ok(_) => probes::ARCHIVE_PRUNED.reach(),
+                // Earlier snapshots are cold too, so pruning would stop unnoticed.
+                Err(error @ ArchiveError::Cold { .. }) => return Err(error),
                 Err(error) if error.is_unreadable() && probes::UNREAD_SNAPSHOT_TRUSTED.is_on() => {}
                 Err(error) if error.is_unreadable() => {
                     tracing::warn!(%error, "keeping an earlier snapshot");
@@ -108,9 +113,12 @@ impl Archive {
                 }
                 Err(error) => return Err(error),
             }
-            // In this order, an interruption leaves no hole and no incomplete snapshot.
-            outdated.sort_by_key(|name| (!matches!(name.file, File::Base { .. }), name.end()));
-            return outdated.iter().try_for_each(|name| self.delete(name));
+            // A batch may fail in part. In this order, that leaves no incomplete snapshot, no hole after a snapshot,
+            // and no late upload without the segments that it repeats.
+            let (bases, rest): (Vec<_>, _) = outdated.into_iter().partition(|it| matches!(it.file, File::Base { .. }));
+            let own = BTreeSet::from_iter(history.segments.iter().map(|span| span.name));
+            let (segments, others): (Vec<_>, _) = rest.into_iter().partition(|name| own.contains(name));
+            return [bases, others, segments].into_iter().try_for_each(|names| self.delete(names));
         }
         Ok(())
     }

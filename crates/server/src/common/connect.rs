@@ -292,6 +292,25 @@ pub(crate) fn mismatched() -> Error {
     Error::Protocol("unexpected response type".to_owned())
 }
 
+/// Returns the cluster ID that the first node with one reports.
+pub(crate) async fn cluster_id(client: &Client, timeout: Duration) -> Result<u64, Error> {
+    let started = Instant::now();
+    let mut failure = Error::Unavailable("no node belongs to a cluster".to_owned());
+    loop {
+        for view in client.statuses().await {
+            match view.status.map(|status| status.cluster_id) {
+                Ok(Some(id)) => return Ok(id),
+                Err(error) if matches!(failure, Error::Unavailable(_)) => failure = error,
+                _ => {}
+            }
+        }
+        if !matches!(failure, Error::Unavailable(_)) || started.elapsed() >= timeout {
+            return Err(failure);
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpSocket;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytesize::ByteSize;
+use chrono::DateTime;
 use coracle::{
     core::Index,
     level::ReadAt,
@@ -124,13 +125,17 @@ pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses the target of a restore: `latest`, a log index, or an RFC 3339 time in UTC.
+/// Parses the target of a restore: `latest`, a log index, or an RFC 3339 time.
 pub(crate) fn until(text: &str) -> Result<Until, String> {
-    match (text, text.parse(), humantime::parse_rfc3339(text)) {
+    match (text, text.parse::<u64>(), DateTime::parse_from_rfc3339(text)) {
         ("latest", ..) => Ok(Until::Latest),
-        (_, Ok(index), _) => Ok(Until::Index(Index(index))),
-        (.., Ok(time)) => Ok(Until::Time(time)),
-        _ => Err("expected a UTC time such as 2027-01-02T09:30:00Z, a revision, or \"latest\"".to_owned()),
+        // `0930` is meant as a time of day, and `+5` as a relative one.
+        (_, Ok(index), _) if index.to_string() == text => Ok(Until::Index(Index(index))),
+        (.., Ok(time)) => Ok(Until::Time(time.into())),
+        _ => Err(
+            "expected a time such as 2027-01-02T09:30:00Z or 2027-01-02T10:30:00+01:00, a revision without leading zeros, or \"latest\""
+                .to_owned(),
+        ),
     }
 }
 
@@ -286,6 +291,18 @@ fn is_word(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restore_target_is_a_time_with_any_offset_or_a_plain_revision() {
+        let time = Until::Time(humantime::parse_rfc3339("2027-01-02T09:30:00Z").unwrap());
+        for text in ["2027-01-02T09:30:00Z", "2027-01-02T01:30:00.000-08:00", "2027-01-02 15:00:00+05:30"] {
+            assert_eq!(until(text), Ok(time), "{text}");
+        }
+        assert_eq!(until("930"), Ok(Until::Index(Index(930))));
+        for text in ["0930", "+930", "09:30", "2027-01-02T09:30:00"] {
+            assert!(until(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn duration_requires_a_number_and_a_unit() {

@@ -39,23 +39,26 @@ fn store(url: &str, port: u16, secret_key: &str) -> S3 {
 fn store_keeps_objects_within_its_folder_and_names_the_cause_of_a_failure() {
     let Some(server) = S3Server::start() else { return };
     let [shop, shops] = [ARCHIVE, "s3://backups/shops"].map(|url| store(url, server.port, SECRET_KEY));
-    shops.put("0a/1/other", b"other").unwrap();
-    shop.put("0a/1/object", b"content").unwrap();
-    shop.put("0a/10/object", b"").unwrap();
+    shops.put("000000000000000a/1/other", b"other").unwrap();
+    shop.put("000000000000000a/1/object", b"content").unwrap();
+    shop.put("000000000000000a/10/object", b"").unwrap();
     assert_eq!(shop.list("").unwrap().len(), 2);
-    let listed = shop.list("0a/1").unwrap();
-    assert_eq!(Vec::from_iter(listed.iter().map(|object| (&*object.name, object.bytes))), [("0a/1/object", 7)]);
-    assert_eq!(shop.get("0a/1/object").unwrap(), b"content");
+    let listed = shop.list("000000000000000a/1").unwrap();
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|object| (&*object.name, object.bytes))),
+        [("000000000000000a/1/object", 7)]
+    );
+    assert_eq!(shop.get("000000000000000a/1/object").unwrap(), b"content");
     for _ in 0..2 {
-        shop.delete("0a/1/object").unwrap();
+        shop.delete("000000000000000a/1/object").unwrap();
     }
-    assert_eq!(shop.get("0a/1/object").unwrap_err().kind(), ErrorKind::NotFound);
-    assert_eq!(shop.list("0a/1").unwrap(), []);
+    assert_eq!(shop.get("000000000000000a/1/object").unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(shop.list("000000000000000a/1").unwrap(), []);
 
     let error = store(ARCHIVE, server.port, "wrong").list("").unwrap_err().to_string();
-    assert!(error.starts_with(ARCHIVE) && error.ends_with("SignatureDoesNotMatch"), "{error}");
+    assert!(error.starts_with(ARCHIVE) && error.contains("SignatureDoesNotMatch"), "{error}");
     let error = store("s3://missing", server.port, SECRET_KEY).list("").unwrap_err().to_string();
-    assert!(error.ends_with("NoSuchBucket"), "{error}");
+    assert!(error.contains("NoSuchBucket"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,24 +1,18 @@
 //! A progress file, from which an interrupted command resumes.
 
-use std::{
-    fs,
-    io::ErrorKind,
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{fs, io::ErrorKind, path::PathBuf, time::Duration};
 
-use coracle::{client::Client, level::Error};
+use coracle::client::Client;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     commands::output::with_suffix,
     common::{
+        connect::cluster_id,
         exit::{Code, Failure, Outcome},
         input,
     },
 };
-
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The `--resume` file, if the user has named one.
 pub(super) struct StateFile(pub(super) Option<PathBuf>);
@@ -71,23 +65,5 @@ impl StateFile {
             }
             _ => Ok(()),
         }
-    }
-}
-
-async fn cluster_id(client: &Client, timeout: Duration) -> Result<u64, Error> {
-    let started = Instant::now();
-    let mut failure = Error::Unavailable("no node belongs to a cluster".to_owned());
-    loop {
-        for view in client.statuses().await {
-            match view.status.map(|status| status.cluster_id) {
-                Ok(Some(id)) => return Ok(id),
-                Err(error) if matches!(failure, Error::Unavailable(_)) => failure = error,
-                _ => {}
-            }
-        }
-        if !matches!(failure, Error::Unavailable(_)) || started.elapsed() >= timeout {
-            return Err(failure);
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }

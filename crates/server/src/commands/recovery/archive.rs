@@ -1,22 +1,30 @@
 //! `coracle archive`, and the archive as a source for `coracle restore`.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
+use coracle::core::ClusterId;
 use coracle_archive::{
-    Archive, ArchiveError, Directory, Keys, Point, Replay, Replayed, Timeline, TimelineId, Until, Verified,
+    Archive, ArchiveError, Directory, Findings, Keys, Point, Replay, Replayed, Timeline, TimelineId, Until,
 };
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 
 use super::{Summary, blocking};
-use crate::common::{
-    archive::ArchiveAccess,
-    connect::ClusterArgs,
-    exit::{Code, Failure, Outcome},
-    out, parse,
-    shutdown::ShutdownRequest,
+use crate::{
+    commands::progress,
+    common::{
+        archive::ArchiveAccess,
+        connect::ClusterArgs,
+        exit::{Code, Failure, Outcome},
+        out, parse,
+        shutdown::ShutdownRequest,
+        text::count,
+    },
 };
 
 #[derive(Debug, Subcommand)]
@@ -25,9 +33,15 @@ pub(crate) enum ArchiveCommand {
     List(ArchiveArgs),
     /// Check every object, and replay the log
     ///
-    /// The replay needs room for the data in TMPDIR. Exits with 65 if the archive is damaged, or a group has no
-    /// snapshot.
-    Verify(ArchiveArgs),
+    /// The replay needs room for the data in TMPDIR. Lists all damage and gaps, and exits with 65 if an object is
+    /// damaged, or a timeline's end cannot be restored.
+    Verify {
+        #[command(flatten)]
+        args: ArchiveArgs,
+        /// Check only this timeline
+        #[arg(long, value_name = "ID")]
+        timeline: Option<TimelineId>,
+    },
     /// Create a key file for --archive-key
     ///
     /// Keep a copy outside the cluster, because nothing can be restored without it.
@@ -49,10 +63,10 @@ pub(crate) struct ArchiveArgs {
 /// The point that `coracle restore` takes from an archive.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct PointArgs {
-    /// Restore an archive as of this UTC time, such as 2027-01-02T09:30:00Z, as of a revision, or as of "latest"
+    /// Restore an archive as of an RFC 3339 time, such as 2027-01-02T09:30:00Z, a revision, or "latest"
     #[arg(long, value_name = "TIME", value_parser = parse::until)]
     pub(super) until: Option<Until>,
-    /// With --until: the timeline to restore, if `coracle archive list` shows several
+    /// With --until: the timeline to restore, if several cover the target
     #[arg(long, value_name = "ID", requires = "until")]
     timeline: Option<TimelineId>,
     #[command(flatten)]
@@ -60,6 +74,9 @@ pub(crate) struct PointArgs {
     /// The directory for a replay's temporary data.
     #[arg(skip)]
     pub(super) scratch: PathBuf,
+    /// The running cluster, whose timelines are preferred.
+    #[arg(skip)]
+    pub(super) cluster: Option<ClusterId>,
 }
 
 /// Runs `work` with a temporary directory that is deleted even after a signal, because it holds decrypted data.
@@ -83,39 +100,67 @@ pub(super) fn is_archive(place: &str) -> bool {
 }
 
 impl PointArgs {
-    /// Rebuilds a key-value cluster's state. Returns `None` without `--until`.
-    pub(super) fn replay_cluster(&self, place: &str) -> Outcome<Option<Replayed>> {
-        self.replay(place, |_| None)
+    /// Rebuilds a key-value cluster's state, and describes it as JSON. Returns `None` without `--until`.
+    pub(super) fn replay_cluster(&self, place: &str) -> Outcome<Option<(Replayed, Json)>> {
+        self.replay(place, |_| Ok(Vec::new()))
     }
 
     /// Like [`PointArgs::replay_cluster`], but also finds the keys beside a typed state machine.
-    pub(super) fn replay_keys(&self, place: &str) -> Outcome<Option<Replayed>> {
-        self.replay(place, |archive| match &archive.timelines().ok()?[..] {
-            [typed, store] if store.is_store && !typed.is_store && typed.cluster == store.cluster => Some(store.id),
-            _ => None,
+    pub(super) fn replay_keys(&self, place: &str) -> Outcome<Option<(Replayed, Json)>> {
+        self.replay(place, |archive| {
+            let (stores, others): (Vec<_>, Vec<_>) = archive.timelines()?.into_iter().partition(|it| it.is_store);
+            let are_typed = others.iter().all(|other| stores.iter().any(|store| store.cluster == other.cluster));
+            Ok(stores.iter().filter(|_| are_typed).map(|store| store.id).collect())
         })
     }
 
-    fn replay(&self, place: &str, default_timeline: fn(&Archive) -> Option<TimelineId>) -> Outcome<Option<Replayed>> {
+    fn replay(
+        &self,
+        place: &str,
+        default_timelines: fn(&Archive) -> Outcome<Vec<TimelineId>>,
+    ) -> Outcome<Option<(Replayed, Json)>> {
         let Some(until) = self.until else { return Ok(None) };
         if Path::new(place).is_file() {
             return Err(Failure::new(Code::Usage, format!("--until needs an archive, but {place} is a file")));
         }
         let archive = self.access.open(place)?;
-        let timeline = self.timeline.or_else(|| default_timeline(&archive));
-        let replayed =
-            timeline.into_iter().fold(archive.replay(until).scratch(&self.scratch), Replay::timeline).key_values()?;
-        out::message(format_args!("replayed the archive up to {}", replayed.point()));
-        Ok(Some(replayed))
+        let timelines = self.timeline.map_or_else(|| default_timelines(&archive), |id| Ok(vec![id]))?;
+        let replay = timelines.into_iter().fold(archive.replay(until).scratch(&self.scratch), Replay::timeline);
+        let replay = self.cluster.into_iter().fold(replay, Replay::prefer_cluster);
+        let bar = progress::bar("{spinner} replaying the archive {bar:30} {bytes}/{total_bytes}");
+        bar.enable_steady_tick(Duration::from_millis(200));
+        let replay = replay.on_progress({
+            let bar = bar.clone();
+            move |done, total| {
+                bar.set_length(total);
+                bar.set_position(done);
+            }
+        });
+        let replayed = replay.key_values();
+        bar.finish_and_clear();
+        let replayed = replayed?;
+        let timeline = replayed.timeline();
+        let [reached, end] = [replayed.point(), replayed.end()];
+        out::message(format_args!(
+            "replayed timeline {timeline}\n  target:  {until}\n  reached: {reached}\n  end:     {end}"
+        ));
+        let target = match until {
+            Until::Latest => json!("latest"),
+            Until::Index(index) => json!(index.0),
+            time => json!(time.to_string()),
+        };
+        let [reached, end] = [reached, end].each_ref().map(point_as_json);
+        Ok(Some((
+            replayed,
+            json!({ "timeline": timeline.to_string(), "target": target, "reached": reached, "end": end }),
+        )))
     }
 }
 
 pub(crate) async fn archive(cluster: &ClusterArgs, command: ArchiveCommand) -> Outcome {
     let (json, text) = match command {
         ArchiveCommand::List(args) => blocking(move || list(&args.access.open(&args.archive)?)).await,
-        ArchiveCommand::Verify(args) => {
-            with_scratch(|scratch: PathBuf| blocking(move || verify(&args.access.open(&args.archive)?, &scratch))).await
-        }
+        ArchiveCommand::Verify { args, timeline } => return verify(cluster, args, timeline).await,
         ArchiveCommand::Keygen { file } => keygen(&file),
     }?;
     out::result(cluster, json, text)
@@ -137,24 +182,35 @@ fn list(archive: &Archive) -> Outcome<Summary> {
     Ok((json, Vec::from_iter(timelines.iter().map(describe)).join("\n")))
 }
 
-fn verify(archive: &Archive, scratch: &Path) -> Outcome<Summary> {
-    let verified = archive.verify(scratch)?;
-    let timelines = || verified.iter().map(|it| &it.timeline);
-    let is_restorable = |one: &Timeline| {
-        timelines().any(|other| (other.cluster, other.group) == (one.cluster, one.group) && !other.ranges.is_empty())
+async fn verify(cluster: &ClusterArgs, args: ArchiveArgs, timeline: Option<TimelineId>) -> Outcome {
+    let check = |scratch: PathBuf| blocking(move || Ok(args.access.open(&args.archive)?.check(timeline, &scratch)?));
+    let findings = with_scratch(check).await?;
+    let (json, texts): (Vec<Json>, Vec<String>) = findings.iter().map(summarize).unzip();
+    out::result(cluster, json!({ "timelines": json }), texts.join("\n"))?;
+    let has_several = findings.len() > 1;
+    let mut errors = findings.into_iter().flat_map(|findings| findings.errors);
+    let Some(first) = errors.next() else { return Ok(()) };
+    let text = format!("found {}; the first: {first}", count(1 + errors.count() as u64, "error", "errors"));
+    let failure = match first {
+        ArchiveError::Unreachable { .. } => Failure::new(Code::Damaged, text),
+        error => Failure::new(Failure::from(error).code, text),
     };
-    if let Some(Timeline { cluster, group, .. }) = timelines().find(|timeline| !is_restorable(timeline)) {
-        let text = format!("group {group} of cluster {cluster} cannot be restored: it has no complete snapshot");
-        return Err(Failure::new(Code::Damaged, text));
+    let hint = if has_several { " Pass --timeline to check only one timeline." } else { "" };
+    Err(failure.hint(format!("Points that need no unreadable object can still be restored with --until.{hint}")))
+}
+
+fn summarize(Findings { timeline, is_replayed, gaps, errors, .. }: &Findings) -> Summary {
+    let mut json = as_json(timeline);
+    json["replayed"] = json!(is_replayed);
+    json["gaps"] = gaps.iter().map(|gap| json!({ "from": gap.start().0, "to": gap.end().0 })).collect();
+    json["errors"] = errors.iter().map(ToString::to_string).collect();
+    let mut lines = vec![describe(timeline)];
+    lines.extend(gaps.iter().map(|gap| format!("gap: indexes {} to {} cannot be restored", gap.start(), gap.end())));
+    lines.extend(errors.iter().map(|error| format!("error: {error}")));
+    if errors.is_empty() {
+        lines.push(if *is_replayed { "intact, and replayed" } else { "intact, but not replayed" }.to_owned());
     }
-    let summarize = |Verified { timeline, is_replayed, .. }: &Verified| {
-        let mut json = as_json(timeline);
-        json["replayed"] = json!(is_replayed);
-        let verdict = if *is_replayed { "intact, and replayed" } else { "intact, but not replayed" };
-        (json, format!("{}\n  {verdict}", describe(timeline)))
-    };
-    let (json, texts): (Vec<Json>, Vec<String>) = verified.iter().map(summarize).unzip();
-    Ok((json!({ "timelines": json }), texts.join("\n")))
+    (json, lines.join("\n  "))
 }
 
 fn describe(timeline: &Timeline) -> String {
@@ -167,10 +223,13 @@ fn describe(timeline: &Timeline) -> String {
     if ranges.is_empty() { text + "\n  no snapshot yet" } else { text }
 }
 
+fn point_as_json(point: &Point) -> Json {
+    json!({ "index": point.index.0, "time": point.time.map(|time| Until::Time(time).to_string()) })
+}
+
 fn as_json(timeline: &Timeline) -> Json {
-    let point =
-        |point: &Point| json!({ "index": point.index.0, "time": point.time.map(|time| Until::Time(time).to_string()) });
-    let ranges = timeline.ranges.iter().map(|range| json!({ "from": point(range.start()), "to": point(range.end()) }));
+    let ranges = timeline.ranges.iter();
+    let ranges = ranges.map(|range| json!({ "from": point_as_json(range.start()), "to": point_as_json(range.end()) }));
     json!({
         "id": timeline.id.to_string(),
         "cluster": timeline.cluster.to_string(),
@@ -188,6 +247,9 @@ impl From<ArchiveError> for Failure {
             ArchiveError::Store { .. } => Failure::new(Code::Io, text),
             ArchiveError::Damaged { .. } => Failure::new(Code::Damaged, text)
                 .hint("Points before the damage, or after a later snapshot, can still be restored with --until."),
+            ArchiveError::Cold { .. } => {
+                Failure::new(Code::Io, text).hint("Restore the archive's objects to a storage class that can be read.")
+            }
             ArchiveError::KeyRequired => {
                 Failure::new(Code::Configuration, text).hint("Pass its key file to --archive-key.")
             }

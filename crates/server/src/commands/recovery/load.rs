@@ -8,7 +8,7 @@ use std::{
 
 use coracle::{
     client::Client,
-    core::LogTime,
+    core::{ClusterId, LogTime},
     level::{
         Condition, Error, Expiry, KeyRange, Level, Step, Transaction, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},
@@ -19,7 +19,7 @@ use coracle::{
 };
 use coracle_redis::copy::{Row, SCRIPTS, with_prefix, without_reserved};
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 use tempfile::NamedTempFile;
 use tokio::{runtime::Handle, sync::mpsc};
 
@@ -73,7 +73,7 @@ pub(super) async fn load(
     cluster: &ClusterArgs,
     backup: String,
     mut selection: Selection,
-    point: PointArgs,
+    mut point: PointArgs,
     loss: LossArgs,
 ) -> Outcome {
     if backup == "-" || fs::metadata(&backup).is_ok_and(|found| !found.is_file() && !found.is_dir()) {
@@ -86,32 +86,37 @@ pub(super) async fn load(
     if selection.is_whole() && !selection.overwrites {
         selection.keeps_scripts = level.prefix(SCRIPTS).limit(1).next().await.transpose()?.is_some();
     }
+    if point.until.is_some() && selection.only.is_some() {
+        point.cluster = Some(ClusterId(connect::cluster_id(&client, cluster.timeout()).await?));
+    }
     let (sender, batches) = mpsc::channel(1);
     let read = {
         let backup = backup.clone();
         let selection = selection.clone();
         let level = level.clone();
         blocking(move || {
-            let saved = save_replayed(&backup, &point)?;
+            let (saved, archive) = save_replayed(&backup, &point)?.unzip();
             let open = || match &saved {
                 Some(file) => Ok(Source::of_reader(&backup, input::open(file.path())?)),
                 None => Source::open(&backup, loss),
             };
-            read_keys(open, || Handle::current().block_on(wall_time(&client, &level)), &selection, sender)
+            let wall_time = || Handle::current().block_on(wall_time(&client, &level));
+            Ok((read_keys(open, wall_time, &selection, sender)?, archive))
         })
     };
     let Selection { prefix, overwrites, .. } = &selection;
     let (collections, stored) = tokio::join!(read, store(&level, batches, *overwrites));
     let stored = match (stored, collections) {
-        (Ok(stored), Ok(Collections { spool, log_time, skipped, expired })) => {
+        (Ok(stored), Ok((Collections { spool, log_time, skipped, expired }, archive))) => {
             let writer = CollectionWriter::new(&level, &spool, prefix.as_bytes(), log_time, None).with_complete_input();
-            store_collections(writer.overwriting(*overwrites), stored).await.map(|stored| (stored, skipped, expired))
+            let stored = store_collections(writer.overwriting(*overwrites), stored).await;
+            stored.map(|stored| (stored, skipped, expired, archive))
         }
         // If a write fails, the reader only reports that nobody takes its keys.
         (Err(failure), _) | (_, Err(failure)) => Err(failure),
     };
     connect::close(level).await;
-    let (Stored { keys, internal, kept }, skipped, expired) = stored?;
+    let (Stored { keys, internal, kept }, skipped, expired, archive) = stored?;
     let mut text = format!("{} stored from {backup}", count(keys, "key", "keys"));
     if selection.only.is_none() || !prefix.is_empty() {
         text += &format!(" under the prefix \"{prefix}\"");
@@ -125,7 +130,10 @@ pub(super) async fn load(
     if selection.keeps_scripts {
         text += "; kept the cluster's Redis scripts and functions";
     }
-    let json = json!({ "stored": keys + internal, "kept": kept, "expired": expired, "prefix": prefix });
+    let mut json = json!({ "stored": keys + internal, "kept": kept, "expired": expired, "prefix": prefix });
+    if let Some(archive) = archive {
+        json["archive"] = archive;
+    }
     out::result(cluster, json, text)?;
     require_none_skipped(skipped)
 }
@@ -155,12 +163,12 @@ async fn wall_time(client: &Client, level: &Level) -> Outcome<Option<SystemTime>
     Ok(millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis))))
 }
 
-/// Writes the state at a point in an archive to a temporary backup file. Returns `None` for any other source.
-fn save_replayed(archive: &str, point: &PointArgs) -> Outcome<Option<NamedTempFile>> {
-    let Some(mut replayed) = point.replay_keys(archive)? else { return Ok(None) };
+/// Saves an archive's state as a temporary backup file, and describes it. Returns `None` for any other source.
+fn save_replayed(archive: &str, point: &PointArgs) -> Outcome<Option<(NamedTempFile, Json)>> {
+    let Some((mut replayed, json)) = point.replay_keys(archive)? else { return Ok(None) };
     let saved =
         NamedTempFile::new_in(&point.scratch).and_then(|mut file| io::copy(&mut replayed, &mut file).map(|_| file));
-    saved.map(Some).map_err(|error| {
+    saved.map(|file| Some((file, json))).map_err(|error| {
         Failure::io("could not save the replayed keys", &error).hint("Set TMPDIR to a directory with more free space.")
     })
 }

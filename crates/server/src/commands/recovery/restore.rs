@@ -153,9 +153,9 @@ fn create(
     };
     // Opening the source can take minutes.
     let pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
-    let mut source = match point.replay_cluster(backup)? {
-        Some(replayed) => Source::of_reader(backup, replayed),
-        None => Source::open(backup, loss)?,
+    let (mut source, archive) = match point.replay_cluster(backup)? {
+        Some((replayed, archive)) => (Source::of_reader(backup, replayed), Some(archive)),
+        None => (Source::open(backup, loss)?, None),
     };
     let bar = progress::of_file(source.input.bytes);
     let restored = restore_node(&pending, name, &mut bar.wrap_read(&mut source.input.reader), start.requested());
@@ -163,7 +163,11 @@ fn create(
     match restored {
         Ok((restored, Some(backup))) => {
             start.warn_if_repeatable(Revision(restored.index.0));
-            Ok(summary(&restored, &backup, given.as_ref(), name))
+            let (mut json, text) = summary(&restored, &backup, given.as_ref(), name);
+            if let Some(archive) = archive {
+                json["archive"] = archive;
+            }
+            Ok((json, text))
         }
         Ok((restored, None)) => Ok(custom_summary(&restored, &storage)),
         Err(RecoveryError::CustomMachine { .. }) => {
