@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_archive::{Archive, Keys, ObjectStore, StoredObject};
+use coracle_archive::{Archive, ColdObject, Keys, ObjectStore, StoredObject};
 use fastrand::Rng;
 use parking_lot::Mutex;
 
@@ -39,6 +39,18 @@ pub(crate) enum StoreFault {
     StaleListing,
     /// A snapshot's part is stored incompletely.
     Damage,
+    /// Requests fail for a while, as with `503 SlowDown`.
+    Throttling,
+    /// A request is denied, as with an expired session token.
+    Refusal,
+    /// A listing is cut short, which a store must report.
+    TruncatedListing,
+    /// A listing includes other programs' objects.
+    ForeignNames,
+    /// An object is in a cold storage class.
+    Cold,
+    /// A batch deletes only some of its objects, and fails.
+    PartialDeletion,
 }
 
 /// An object's content, or `None` for its deletion.
@@ -53,6 +65,7 @@ struct Contents {
     changes: Vec<(Duration, Change)>,
     late: Vec<(Duration, Change)>,
     down_until: Duration,
+    throttled_until: Duration,
     faults: Option<Faults>,
 }
 
@@ -68,8 +81,8 @@ impl Contents {
     fn draw(&mut self, fault: StoreFault) -> Option<Duration> {
         let faults = self.faults.as_mut().filter(|it| os::now() < it.until && it.kinds.contains(&fault))?;
         let odds = match fault {
-            StoreFault::Outage => 30,
-            StoreFault::Damage => 4,
+            StoreFault::Outage | StoreFault::Throttling | StoreFault::Refusal => 30,
+            StoreFault::Damage | StoreFault::PartialDeletion => 4,
             _ => 10,
         };
         let time = (faults.rng.u8(..odds) == 0).then(|| FAULT_TIME_MAX.mul_f64(faults.rng.f64()))?;
@@ -118,6 +131,10 @@ impl Bucket {
         self.with(|contents| contents.down_until = time);
     }
 
+    pub(crate) fn throttle_until(&self, time: Duration) {
+        self.with(|contents| contents.throttled_until = time);
+    }
+
     /// Returns a copy of the current objects, which has no faults and which no node changes.
     pub(crate) fn copy(&self) -> Bucket {
         let changes = self.with(|contents| contents.changes.clone());
@@ -153,7 +170,18 @@ impl Bucket {
             if let Some(time) = contents.draw(StoreFault::Outage) {
                 contents.down_until = contents.down_until.max(os::now() + time);
             }
-            if os::now() < contents.down_until { Err(ErrorKind::ConnectionRefused.into()) } else { work(contents) }
+            if let Some(time) = contents.draw(StoreFault::Throttling) {
+                contents.throttled_until = contents.throttled_until.max(os::now() + time);
+            }
+            if os::now() < contents.down_until {
+                Err(ErrorKind::ConnectionRefused.into())
+            } else if os::now() < contents.throttled_until {
+                Err(ErrorKind::ResourceBusy.into())
+            } else if contents.draw(StoreFault::Refusal).is_some() {
+                Err(ErrorKind::PermissionDenied.into())
+            } else {
+                work(contents)
+            }
         });
         latency().into_iter().for_each(sleep);
         result
@@ -173,6 +201,9 @@ impl ObjectStore for Bucket {
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         self.request(|contents| {
+            if contents.draw(StoreFault::Cold).is_some() {
+                return Err(io::Error::other(ColdObject));
+            }
             let last = contents.changes.iter().rfind(|(_, (changed, _))| changed == name);
             Ok(last.and_then(|(_, (_, content))| content.as_deref()).ok_or(ErrorKind::NotFound)?.to_vec())
         })
@@ -180,17 +211,34 @@ impl ObjectStore for Bucket {
 
     fn list(&self, folder: &str) -> io::Result<Vec<StoredObject>> {
         self.request(|contents| {
+            if contents.draw(StoreFault::TruncatedListing).is_some() {
+                return Err(io::Error::new(ErrorKind::InvalidData, "the listing is truncated"));
+            }
+            let has_foreign = contents.draw(StoreFault::ForeignNames).is_some();
             let time = os::now().saturating_sub(contents.draw(StoreFault::StaleListing).unwrap_or_default());
             let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
             let objects = contents.objects_at(time).into_iter().filter(|(name, _)| name.starts_with(&prefix));
             let describe = |(name, (at, content)): (&String, (Duration, &Bytes))| {
                 StoredObject::new(name.clone(), content.len() as u64, UNIX_EPOCH + at)
             };
-            Ok(objects.map(describe).collect())
+            let foreign = ["/notes.txt", "../0-0-0.log", "a/b/c/d/e.base"].into_iter().filter(|_| has_foreign);
+            let foreign = foreign.map(|name| StoredObject::new(format!("{prefix}{name}"), 1, UNIX_EPOCH));
+            Ok(objects.map(describe).chain(foreign).collect())
         })
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
         self.request(|contents| contents.change((name.to_owned(), None)))
+    }
+
+    fn delete_many(&self, names: &[String]) -> io::Result<()> {
+        self.request(|contents| {
+            let delete = |name: &String| match contents.draw(StoreFault::PartialDeletion) {
+                Some(_) => Err(ErrorKind::ResourceBusy.into()),
+                None => contents.change((name.clone(), None)),
+            };
+            // One failure does not stop the rest of a batch.
+            Vec::from_iter(names.iter().map(delete)).into_iter().collect()
+        })
     }
 }

@@ -228,7 +228,19 @@ impl Shape {
     fn for_archive(self, rng: &mut Rng) -> Shape {
         use StoreFault::*;
         let is_healthy = rng.u8(..3) == 0;
-        let kinds = [Outage, LostResponse, LateRequest, StaleListing, Damage];
+        let kinds = [
+            Outage,
+            LostResponse,
+            LateRequest,
+            StaleListing,
+            Damage,
+            Throttling,
+            Refusal,
+            TruncatedListing,
+            ForeignNames,
+            Cold,
+            PartialDeletion,
+        ];
         Shape {
             store_faults: kinds.into_iter().filter(|_| !is_healthy && rng.bool()).collect(),
             has_encrypted_archive: rng.u8(..4) == 0,

@@ -17,6 +17,7 @@ use crate::{
     bucket::{FAULT_TIME_MAX, JOURNAL, KEY_VALUES, KEYS},
     clients::{ADMIN, Clients, eventually},
     node::grpc_address,
+    os,
     shape::Shape,
     trace::{count, counted, violation},
 };
@@ -56,7 +57,9 @@ impl Archived {
         eventually("the archive has caught up", || {
             let index = self.record_state(clients)?;
             sleep(Duration::from_secs(4));
-            let archive = KEY_VALUES.copy().archive();
+            let bucket = KEY_VALUES.copy();
+            let archive = bucket.archive();
+            bucket.throttle_until(os::now() + Duration::from_millis(500));
             let timelines = timelines(&archive);
             let timeline =
                 timelines.iter().rfind(|it| contains(it, index)).with_context(|| format!("{timelines:?}"))?;
@@ -135,7 +138,11 @@ fn check_completeness(shape: &Shape, archive: &Archive) -> Result<()> {
         count("archives without a gap");
     }
     if !shape.damages_archive() {
-        archive.verify(&std::env::temp_dir())?;
+        let mut errors = archive.check(None, &std::env::temp_dir())?.into_iter().flat_map(|findings| findings.errors);
+        // An abandoned timeline may end without a snapshot.
+        errors
+            .find(|error| timelines.len() == 1 || !matches!(error, ArchiveError::Unreachable { .. }))
+            .map_or(Ok(()), Err)?;
         count("archives verified");
     }
     Ok(())
