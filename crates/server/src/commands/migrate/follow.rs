@@ -65,7 +65,7 @@ pub(super) fn follow(loader: &mut Loader, replica: Replica, database: u64, ackno
 
 /// Describes the source's first write since its snapshot. Deletions do not count, because expiry looks the same.
 pub(super) fn find_write(mut replica: Replica) -> Outcome<Option<String>> {
-    let end = replica.source.connect()?.info()?.position().map_or(replica.start, |position| position.offset);
+    let end = replica.source_offset()?;
     let mut parser = Parser::new();
     let mut offset = replica.start;
     while offset < end {

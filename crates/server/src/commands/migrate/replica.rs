@@ -92,6 +92,15 @@ impl Replica {
         self.offsets.acknowledged.fetch_max(offset, Ordering::Relaxed);
     }
 
+    /// Returns the end of the source's own replication stream, unless that no longer continues from the snapshot.
+    pub(super) fn source_offset(&self) -> Outcome<u64> {
+        let received = self.offsets.received.lock().clone();
+        let info = self.source.connect()?.info()?;
+        let restarted =
+            || Failure::new(Code::Unavailable, format!("{} has restarted or resynchronized", self.source.name));
+        Ok(info.position().filter(|_| info.includes(&received)).ok_or_else(restarted)?.offset)
+    }
+
     /// Waits until every write that the source's master has accepted so far has arrived. Returns their end.
     pub(super) fn catch_up(&self) -> Outcome<u64> {
         let started = Instant::now();

@@ -174,7 +174,7 @@ fn check_replaceable(file: &Path) -> Outcome {
 
 /// Refuses to replace data with a dump that has no keys, as a wiped node's would.
 fn check_not_emptied(file: &Path, progress: &Progress) -> Outcome {
-    if progress.keys > 0 || !file.metadata().is_ok_and(|existing| existing.len() > progress.bytes) {
+    if progress.keys > progress.internal || !file.metadata().is_ok_and(|existing| existing.len() > progress.bytes) {
         return Ok(());
     }
     let text = format!("refusing to replace {}: the new dump has no keys; delete the file first", file.display());
