@@ -82,7 +82,7 @@ struct Passage {
 /// Returns the passage in each stretch of steady time that has one.
 ///
 /// A clock that is wrong for a while also passes the target when it jumps ahead. That step is recognized by its size:
-/// it is at least as large as the step back, which comes before or after it.
+/// it exceeds the step back, which comes before or after it, by at most 1%. A larger one may be idle time.
 fn passages(notes: &[Note], time: u64) -> Vec<Passage> {
     let stretches = Vec::from_iter(notes.chunk_by(|one, next| one.time <= next.time.saturating_add(PRECISION)));
     let step_back_before = |number: usize| {
@@ -94,7 +94,8 @@ fn passages(notes: &[Note], time: u64) -> Vec<Passage> {
         Some(at) => {
             let before = notes[at.checked_sub(1)?];
             let step = notes[at].time - before.time;
-            let is_jump = [number, number + 1].into_iter().filter_map(step_back_before).any(|back| back <= step);
+            let mut steps_back = [number, number + 1].into_iter().filter_map(step_back_before);
+            let is_jump = steps_back.any(|back| (step - step / 100..=step).contains(&back));
             Some(Passage { after: before.index, past: Some(notes[at]), is_jump })
         }
         None if number + 1 == stretches.len() => {

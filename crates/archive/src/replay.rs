@@ -85,7 +85,7 @@ impl fmt::Debug for Observer {
 
 impl Replay {
     /// Chooses among [several timelines](Archive::timelines). Call it again to choose the timeline of the key-value
-    /// store beside a typed state machine. Default: the only one that covers the target.
+    /// store beside a typed state machine. Default: the only one that had begun at the target.
     pub fn timeline(mut self, id: TimelineId) -> Replay {
         self.timelines.push(id);
         self
@@ -153,6 +153,7 @@ impl Replay {
                 (target, _) => Some(target),
             };
             let in_store = target.map(|target| archive.find(history, target)).transpose()?.flatten();
+            let in_store = in_store.filter(|found| !(found.is_beyond && self.is_superseded(history, &all)));
             let in_store = in_store.ok_or_else(|| archive.unreachable(self.target, &[history], &all))?;
             let index = store_point.insert(in_store.point).index;
             let (directory, machine) = Scratch::create(&self.scratch)?;
@@ -176,38 +177,25 @@ impl Replay {
         let mut candidates = Vec::from_iter(all.iter().filter(|history| fits(history)));
         let is_chosen = |history: &&History| self.timelines.contains(&id_of(history, all));
         let is_own = |history: &&History| Some(history.tip.group.cluster) == self.cluster;
-        let has_begun = |history: &&History| match self.target {
-            Until::Latest => true,
-            Until::Index(index) => history.start() <= index,
-            Until::Time(time) => {
-                history.segments.iter().any(|span| (1..=to_millis(time)).contains(&span.time))
-                    || matches!(self.archive.find(history, self.target), Ok(Some(_)))
-            }
-        };
         if candidates.iter().any(is_chosen) {
             candidates.retain(is_chosen);
         }
-        if candidates.iter().any(|history| is_own(history) && has_begun(history)) {
+        if candidates.iter().any(|history| is_own(history) && self.may_have_begun(history)) {
             candidates.retain(is_own);
         }
         candidates
     }
 
-    /// Returns the only candidate, or the only one that covers the target.
+    /// Returns the only candidate, or the only one that had begun at the target.
     fn choose<'a>(&self, candidates: &[&'a History], all: &[History]) -> Result<&'a History, ArchiveError> {
         let first = match candidates {
             [] => return Err(ArchiveError::NotFound { requested: None }),
             [only] => return Ok(only),
             [first, ..] => first,
         };
-        // Each timeline has its own end, and the groups of one process hold unrelated states.
+        // The groups of one process hold unrelated states.
         let has_groups = candidates.iter().any(|history| history.tip.group.number != first.tip.group.number);
-        let mut covering = Vec::new();
-        for history in candidates {
-            if self.target == Until::Latest || has_groups || self.may_cover(history, all)? {
-                covering.push(*history);
-            }
-        }
+        let covering = Vec::from_iter(candidates.iter().copied().filter(|it| has_groups || self.may_have_begun(it)));
         match covering[..] {
             [] => Err(self.archive.unreachable(self.target, candidates, all)),
             [history] => Ok(history),
@@ -219,7 +207,7 @@ impl Replay {
         let fits =
             |history: &History| history.tip.group.is_store && history.tip.group.cluster == main.tip.group.cluster;
         let candidates = self.candidates(all, fits);
-        // An index counts in the typed state's log, and an idle store covers no later time.
+        // An index counts in the typed state's log.
         let ambiguous = || ArchiveError::Ambiguous { timelines: candidates.iter().map(|it| id_of(it, all)).collect() };
         match self.choose(&candidates, all) {
             _ if candidates.len() > 1 && matches!(self.target, Until::Index(_)) => Err(ambiguous()),
@@ -228,20 +216,18 @@ impl Replay {
         }
     }
 
-    /// Returns false only if the history certainly lacks the target, so that damage never selects another timeline.
-    fn may_cover(&self, history: &History, all: &[History]) -> Result<bool, ArchiveError> {
-        if let Until::Time(time) = self.target {
-            let related = all.iter().filter(|other| other.tip.group.cluster == history.tip.group.cluster);
-            let mut spans =
-                related.filter(|it| it.tip == history.tip || it.tip.group.is_store).flat_map(|it| &it.segments);
-            if spans.all(|span| span.time < to_millis(time)) {
-                return Ok(false);
+    /// Returns false only if the target certainly precedes the history. Otherwise pruning, damage or an idle cluster
+    /// would select another timeline.
+    fn may_have_begun(&self, history: &History) -> bool {
+        let is_whole =
+            history.segments.first().is_some_and(|it| it.name.run.parent == 0 && it.first == it.name.run.first);
+        match self.target {
+            Until::Index(index) if is_whole => history.start() <= index,
+            Until::Time(time) if is_whole => {
+                history.segments.iter().any(|span| (1..=to_millis(time)).contains(&span.time))
+                    || !matches!(self.archive.find(history, self.target), Ok(None))
             }
-        }
-        match self.locate(history, all) {
-            Ok(found) => Ok(found.is_some()),
-            Err(error @ ArchiveError::Store { .. }) => Err(error),
-            Err(_) => Ok(true),
+            _ => true,
         }
     }
 

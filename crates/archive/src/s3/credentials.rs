@@ -20,10 +20,13 @@ pub(super) struct CredentialsFile {
 impl CredentialsFile {
     pub(super) fn read(&self) -> io::Result<AwsCredential> {
         let CredentialsFile { path, profile } = self;
-        let failed = |kind, why| io::Error::new(kind, format!("cannot read S3 credentials from {path}: {why}"));
+        // The variable may hold the file's content instead of its path.
+        let failed =
+            |kind, why| io::Error::new(kind, format!("cannot read the file in AWS_SHARED_CREDENTIALS_FILE: {why}"));
         let text = fs::read_to_string(path).map_err(|error| failed(error.kind(), error.to_string()))?;
         let heading = format!("[{profile}]");
-        let lines = text.lines().map(str::trim).skip_while(|line| *line != heading).skip(1);
+        let lines =
+            text.trim_start_matches('\u{feff}').lines().map(str::trim).skip_while(|line| *line != heading).skip(1);
         let settings = lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
         let settings = BTreeMap::from_iter(settings.map(|(name, value)| (name.trim(), value.trim())));
         let get = |name| settings.get(name).filter(|value| !value.is_empty()).map(|value| value.to_string());

@@ -166,11 +166,14 @@ fn renewed_session_token_is_read_from_its_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let renew = |token: &str| {
         let key = "aws_access_key_id = id\naws_secret_access_key = hush";
-        let text = format!("[default]\n{key}\n[shop]\n{key}\naws_session_token = {token}\n[x]\naws_session_token = x");
+        let text =
+            format!("\u{feff}[shop]\r\n{key}\naws_session_token = {token}\n[default]\n{key}\naws_session_token = x");
         fs::write(&file, text).unwrap();
     };
     let variables = [("AWS_SHARED_CREDENTIALS_FILE", file.path().to_str().unwrap()), ("AWS_PROFILE", "shop")];
     assert!(server.builder(&variables).build().unwrap_err().to_string().ends_with("has no access key"));
+    let misplaced = server.builder(&[("AWS_SHARED_CREDENTIALS_FILE", "aws_secret_access_key = hush")]).build();
+    assert!(!misplaced.unwrap_err().to_string().contains("hush"));
     renew("unused");
     let store = server.builder(&variables).build().unwrap();
     for (number, token) in ["first==", "second=="].into_iter().enumerate() {

@@ -95,7 +95,8 @@ struct UploadSpeed(u64);
 
 impl UploadSpeed {
     const MAX: u64 = 128 << 10;
-    const MIN: u64 = 1 << 10;
+    /// A dead connection thus delays a full segment by little more than half an hour.
+    const MIN: u64 = 8 << 10;
     /// Smaller uploads may fit into a rate limiter's burst.
     const MEASURED_BYTES_MIN: u64 = 1 << 20;
 

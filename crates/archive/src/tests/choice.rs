@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn restore_takes_the_only_timeline_that_covers_its_target() {
+async fn restore_takes_the_only_timeline_that_had_begun_at_its_target() {
     let bucket = Bucket::default();
     let archive = bucket.archive();
     let before = now() - SECOND;
@@ -18,22 +18,29 @@ async fn restore_takes_the_only_timeline_that_covers_its_target() {
     let late = count(&restored, 30).await[10];
 
     expect_restorable(&archive, early);
-    expect_restorable(&archive, late);
     let at = |time| archive.replay(Until::Time(time));
     for replay in [at(during[10].0), archive.replay(Until::Latest)] {
         assert!(matches!(replayed_count(replay.clone()), Err(ArchiveError::Ambiguous { .. })));
         assert!(replayed_count(replay.clone().prefer_cluster(old)).unwrap() < 1000);
         assert!(replayed_count(replay.prefer_cluster(new)).unwrap() > 1000);
     }
+    // A timeline that has ended looks like an idle cluster's.
+    assert!(matches!(replayed_count(at(late.0)), Err(ArchiveError::Ambiguous { .. })));
+    assert!(replayed_count(at(late.0).prefer_cluster(new)).unwrap() > 1000);
     assert!(replayed_count(at(early.0).prefer_cluster(new)).unwrap() < 1000);
     // An idle cluster must not receive another one's keys.
     assert!(matches!(replayed_count(at(late.0).prefer_cluster(old)), Err(ArchiveError::Unreachable { .. })));
     let error = replayed_count(at(before)).unwrap_err().to_string();
     assert_eq!(error.matches(" covers ").count(), 2, "{error}");
 
+    // Without its first segment, a timeline may have begun at any time.
+    let first = bucket.names(".log").into_iter().find(|name| name.starts_with(&new.to_string())).unwrap();
+    bucket.0.lock().objects.remove(&first);
+    assert!(matches!(replayed_count(at(early.0)), Err(ArchiveError::Ambiguous { .. })));
+    assert!(matches!(replayed_count(at(early.0).prefer_cluster(new)), Err(ArchiveError::Unreachable { .. })));
+
     for name in bucket.names(".log").iter().filter(|name| name.starts_with(&old.to_string())) {
         bucket.put(name, b"damaged").unwrap();
     }
     assert!(matches!(replayed_count(at(during[10].0)), Err(ArchiveError::Ambiguous { .. })));
-    expect_restorable(&archive, late);
 }

@@ -62,6 +62,11 @@ fn c40_time_that_the_clock_has_shown_twice_is_refused() {
 }
 
 #[test]
+fn c40_idle_time_before_a_step_back_is_not_taken_for_a_jump() {
+    expect(&[T, T + 7200, T + 7210, T + 3620, T + 3630, T + 3640], &[(T + 3635, None)]);
+}
+
+#[test]
 fn c40_small_step_back_stops_before_the_first_later_write() {
     expect(&[T, T + 10, T + 12, T + 11, T + 13, T + 20], &[(T + 11, Some(2))]);
 }

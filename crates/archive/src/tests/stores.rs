@@ -40,5 +40,8 @@ async fn cold_objects_are_named_and_do_not_stop_the_next_leader() {
     assert!(matches!(replayed_count(archive.replay(Until::Latest)), Err(ArchiveError::Cold { .. })));
 
     let node = single(&store).archive(archive.clone()).build().await.unwrap();
-    expect_restorable(&archive, count(&node, 40).await[20]);
+    let (time, written) = count(&node, 40).await[20];
+    let newest = archive.timelines().unwrap().into_iter().max_by_key(|it| it.ranges.last().map(|it| it.end().index));
+    let found = replayed_count(archive.replay(Until::Time(time)).timeline(newest.unwrap().id)).unwrap();
+    assert!((written - 1..=written).contains(&found), "{found} instead of {written}");
 }
