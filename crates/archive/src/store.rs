@@ -31,7 +31,8 @@ pub trait ObjectStore: Debug + Send + Sync + 'static {
     /// that an archive would not write may be omitted.
     ///
     /// # Errors
-    /// Fails if the store cannot be reached, or if the listing may be incomplete. A folder that does not exist is empty.
+    /// Fails if the store cannot be reached, or if the listing may be incomplete. A folder that does not exist is
+    /// empty.
     fn list(&self, folder: &str) -> io::Result<Vec<StoredObject>>;
 
     /// Deletes an object, if it exists.
