@@ -64,7 +64,7 @@ pub enum ArchiveError {
     /// The typed state has a key-value store beside it, which the archive lacks.
     #[error("the archive lacks the key-value store that belongs to this typed state")]
     StoreMissing,
-    /// Several timelines cover the target, and none was chosen.
+    /// Several timelines may hold the target, and none was chosen.
     #[error("several timelines fit the target; choose one of {}", list(timelines))]
     Ambiguous {
         /// The candidates.

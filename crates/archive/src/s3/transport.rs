@@ -36,7 +36,7 @@ pub(super) struct RawListing(pub(super) Arc<OnceLock<Bytes>>);
 /// A failed request.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum Failure {
-    #[error("the object is in a cold storage class")]
+    #[error("{}", ColdObject)]
     Cold,
     #[error("{1}")]
     Other(ErrorKind, String),

@@ -45,7 +45,7 @@ The dump is a consistent view of a single revision. Each line holds a key, its v
 A Redis collection is followed by its elements, one per line.
 Non-text bytes are escaped as \\xNN. In CSV, so is the first character of anything a spreadsheet would treat as a formula.
 `coracle load` restores the exact bytes.
-The output is written to FILE.part and renamed once complete. It never replaces a backup, and without keys, no file that has data.
+The output is written to FILE.part and renamed once complete. It never replaces a backup, and an empty dump never replaces data.
 
 Examples:
   coracle dump backup.ndjson
@@ -138,9 +138,8 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
         view.release(&level).await;
     }
     connect::close(level).await;
-    if let Err(failure) =
-        written.and_then(|()| file.as_deref().map_or(Ok(()), |it| check_not_emptied(it, &dump.progress)))
-    {
+    let check = |()| file.iter().try_for_each(|file| check_not_emptied(file, &dump.progress));
+    if let Err(failure) = written.and_then(check) {
         if can_continue {
             return Err(failure.hint("Run the command again within ten minutes to resume."));
         }

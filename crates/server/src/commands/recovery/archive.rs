@@ -66,7 +66,7 @@ pub(crate) struct PointArgs {
     /// Restore an archive as of an RFC 3339 time, such as 2027-01-02T09:30:00Z, a revision, or "latest"
     #[arg(long, value_name = "TIME", value_parser = parse::until)]
     pub(super) until: Option<Until>,
-    /// With --until: the timeline to restore, if several cover the target
+    /// With --until: the timeline to restore, if several had begun at the target
     #[arg(long, value_name = "ID", requires = "until")]
     timeline: Option<TimelineId>,
     #[command(flatten)]
