@@ -4,7 +4,14 @@ use std::{collections::BTreeMap, ops::RangeInclusive, time::SystemTime};
 
 use coracle::core::Index;
 
-use crate::name::{File, Name, Run};
+use crate::name::{File, Label, Name, Run};
+
+/// The contents of a folder.
+pub(crate) struct Listing {
+    /// Sorted by name.
+    pub(crate) objects: Vec<Listed>,
+    pub(crate) labels: Vec<Label>,
+}
 
 /// An object in a listing.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +57,8 @@ impl Base {
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) tip: Run,
+    /// One of the timeline's labels. Only readers set it.
+    pub(crate) label: Option<Label>,
     /// In log order, possibly with gaps.
     pub(crate) segments: Vec<Span>,
     /// The snapshots at indexes within `segments`, in log order.
@@ -122,7 +131,7 @@ pub(crate) fn histories(objects: &[Listed]) -> Vec<History> {
     }
     let is_tip = |run: &&Run| continued_at.get(run).is_none_or(|at| runs[run].segments.iter().any(|it| it.last > *at));
     let history = |tip: &Run| {
-        let mut history = History { tip: *tip, segments: Vec::new(), bases: Vec::new() };
+        let mut history = History { tip: *tip, label: None, segments: Vec::new(), bases: Vec::new() };
         let mut limit = Index::MAX;
         for run in std::iter::successors(Some(tip), |run| parent_of(run)) {
             runs[run].add_to(&mut history, limit);

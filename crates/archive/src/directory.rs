@@ -62,6 +62,16 @@ impl ObjectStore for Directory {
         Ok(content)
     }
 
+    fn size(&self, name: &str) -> io::Result<u64> {
+        // A missing directory says nothing about its objects.
+        self.check_root().map_err(io::Error::other)?;
+        Ok(fs::metadata(self.root.join(name))?.len())
+    }
+
+    fn place(&self) -> String {
+        std::path::absolute(&self.root).as_ref().unwrap_or(&self.root).display().to_string()
+    }
+
     fn list(&self, folder: &str) -> io::Result<Vec<StoredObject>> {
         self.check_root()?;
         let mut objects = Vec::new();

@@ -1,6 +1,10 @@
 //! Errors from reading an archive.
 
-use std::{io, ops::RangeInclusive};
+use std::{
+    io,
+    ops::{Range, RangeInclusive},
+    time::SystemTime,
+};
 
 use coracle::{RecoveryError, core::Index, storage::MachineId};
 
@@ -70,7 +74,7 @@ pub enum ArchiveError {
         /// The candidates.
         timelines: Vec<TimelineId>,
     },
-    /// The target is before the first snapshot, in a gap, or after the last archived write.
+    /// The target is before the first snapshot, in a gap, or after the last upload.
     #[error("cannot restore {target}: timeline {timeline} covers {covered}")]
     Unreachable {
         /// The target.
@@ -80,14 +84,16 @@ pub enum ArchiveError {
         /// A description of the points that can be restored, followed by those in any other candidate timeline.
         covered: String,
     },
-    /// The archive has the entries around a time, but cannot tell which of them precede it. A node has restarted before
-    /// it could upload their times, or the clock was set back and has shown that time twice.
-    #[error("cannot restore {target}: the archive has no reliable times for indexes {} to {}", indexes.start(), indexes.end())]
+    /// The archive has the entries around a time, but cannot tell which of them precede it. The voters' clocks
+    /// disagreed, or were set back and have shown that time twice.
+    #[error("cannot restore {target}: the archive has no reliable times for indexes {} to {}{}", indexes.start(), indexes.end(), beside(times.as_ref()))]
     UnknownTime {
         /// The target.
         target: Until,
         /// The entries in question, each of which can be restored by its index.
         indexes: RangeInclusive<Index>,
+        /// The times between which that is so, unless the clock was set back.
+        times: Option<Range<SystemTime>>,
     },
     /// The timeline belongs to a different kind of state machine.
     #[error("the archive belongs to {found}, not {expected}; its application must replay it")]
@@ -114,6 +120,13 @@ impl ArchiveError {
                 | Self::Unencrypted { .. }
         )
     }
+}
+
+fn beside(times: Option<&Range<SystemTime>>) -> String {
+    let describe = |times: &Range<_>| {
+        format!("; choose a time before {} or from {} on", Until::Time(times.start), Until::Time(times.end))
+    };
+    times.map(describe).unwrap_or_default()
 }
 
 fn list(timelines: &[TimelineId]) -> String {

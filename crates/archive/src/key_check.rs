@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use crate::{
     Archive, ArchiveError,
     catalog::Listed,
-    name::{File, Name},
+    name::{File, Group, Name},
 };
 
 impl Archive {
@@ -19,9 +19,11 @@ impl Archive {
         }))
     }
 
-    /// Fails if the keys do not fit a group's last segments. A leader would otherwise start another timeline with them.
-    pub(crate) fn check_keys_for_writing(&self, group: &[Listed]) -> Result<(), ArchiveError> {
-        self.try_keys(last_segments(group))
+    /// Lists a group's objects, unless the keys do not fit its last segments. A leader without a record would otherwise
+    /// start another timeline with them.
+    pub(crate) fn list_for_writing(&self, group: Group) -> Result<Vec<Listed>, ArchiveError> {
+        let objects = self.list(&group.to_string())?.objects;
+        self.try_keys(last_segments(&objects)).map(|()| objects)
     }
 
     /// Succeeds at the first object that the keys fit.

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 /// Maximum size of a key file, which is room for hundreds of keys.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+const FINGERPRINT_CHARS: usize = 16;
 /// The start of every age file.
 pub(crate) const AGE_MAGIC: &[u8] = b"age-encryption.org/";
 
@@ -37,6 +38,8 @@ pub(crate) const AGE_MAGIC: &[u8] = b"age-encryption.org/";
 pub struct Keys {
     recipient: Arc<Mutex<Box<dyn Recipient + Send>>>,
     identities: Arc<[Box<dyn Identity + Send + Sync>]>,
+    /// The end of each key's public half, as `age-keygen -y` prints it.
+    fingerprints: Arc<[String]>,
 }
 
 impl Keys {
@@ -71,6 +74,15 @@ impl Keys {
         read().map_err(|error| named("read", path.as_ref(), &error))
     }
 
+    /// Returns the fingerprint of the key that encrypts.
+    pub(crate) fn fingerprint(&self) -> &str {
+        self.fingerprints.first().map_or("", String::as_str)
+    }
+
+    pub(crate) fn has(&self, fingerprint: &str) -> bool {
+        self.fingerprints.iter().any(|own| own == fingerprint)
+    }
+
     pub(crate) fn encrypt(&self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
         let encryptor = Encryptor::with_recipients(iter::once(&**self.recipient.lock() as &dyn Recipient));
         // The header and the tags take less room than this adds.
@@ -98,8 +110,13 @@ impl FromStr for Keys {
         let file = IdentityFile::from_buffer(lines.join("\n").as_bytes())
             .map_err(|error| invalid(format!("{error}; expected UTF-8 lines that start with AGE-SECRET-KEY-")))?;
         let first = file.to_recipients().map_err(io::Error::other)?.into_iter().next();
+        let recipient = Arc::new(Mutex::new(first.ok_or_else(|| invalid("no key found"))?));
+        let mut public = Vec::new();
+        file.write_recipients_file(&mut public).map_err(io::Error::other)?;
+        let fingerprint = |key: &str| key.chars().skip(key.len().saturating_sub(FINGERPRINT_CHARS)).collect();
         Ok(Keys {
-            recipient: Arc::new(Mutex::new(first.ok_or_else(|| invalid("no key found"))?)),
+            recipient,
+            fingerprints: String::from_utf8_lossy(&public).lines().map(fingerprint).collect(),
             identities: file.into_identities().map_err(io::Error::other)?.into(),
         })
     }

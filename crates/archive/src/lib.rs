@@ -18,6 +18,8 @@
 //! [`Recovery::restore`](coracle::Recovery::restore) restores as a new cluster.
 
 mod catalog;
+mod choice;
+mod deletion;
 mod directory;
 mod error;
 #[cfg(feature = "fuzzing")]
@@ -29,6 +31,8 @@ mod keys;
 mod name;
 mod object;
 mod points;
+mod read_ahead;
+mod rebuild;
 mod replay;
 #[cfg(feature = "s3")]
 mod s3;
@@ -50,7 +54,7 @@ pub use self::{
     directory::Directory,
     error::ArchiveError,
     keys::Keys,
-    name::TimelineId,
+    name::{Parent, TimelineId},
     points::{Point, Until},
     replay::{Replay, Replayed},
     store::{ColdObject, ObjectStore, StoredObject},
@@ -59,6 +63,7 @@ pub use self::{
 };
 
 const DAY: Duration = Duration::from_secs(86_400);
+const DEFAULT_WINDOW: Duration = DAY.saturating_mul(7);
 /// Time for which a reader retries one request, because a failure would lose all its progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -69,7 +74,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
     keys: Option<Keys>,
-    window: Duration,
+    window: Option<Duration>,
     retry_timeout: Duration,
     /// The wall clock, which tests replace.
     clock: fn() -> SystemTime,
@@ -87,16 +92,17 @@ impl Archive {
         Archive {
             store: Arc::new(store),
             keys: None,
-            window: 7 * DAY,
+            window: None,
             retry_timeout: RETRY_TIMEOUT,
             clock: SystemTime::now,
         }
     }
 
-    /// Sets how far into the past a restore must be able to reach. The leader deletes older objects. Default: 7 days.
+    /// Sets how far into the past a restore must be able to reach. The leader deletes older objects. Default: the
+    /// window that the cluster has recorded, or 7 days.
     #[must_use]
     pub fn keep(self, window: Duration) -> Archive {
-        Archive { window, ..self }
+        Archive { window: Some(window), ..self }
     }
 }
 

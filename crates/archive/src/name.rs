@@ -3,6 +3,7 @@
 use std::{fmt, num::ParseIntError, str::FromStr};
 
 use coracle::core::{ClusterId, Index};
+use serde::{Deserialize, Serialize};
 
 /// Number of folders above each object.
 const FOLDERS: usize = 4;
@@ -10,7 +11,7 @@ const FOLDERS: usize = 4;
 const NUMBER_MAX: u64 = 1 << 53;
 
 /// Identifies a [`Timeline`](crate::Timeline). It is written as 16 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TimelineId(pub(crate) u64);
 
 impl fmt::Display for TimelineId {
@@ -33,6 +34,16 @@ impl FromStr for TimelineId {
     }
 }
 
+/// The point from which a timeline's cluster was restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Parent {
+    /// The timeline that was replayed, which may be in another archive.
+    pub timeline: TimelineId,
+    /// The last entry that was replayed.
+    pub index: Index,
+}
+
 /// The folder for one Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Group {
@@ -41,6 +52,14 @@ pub(crate) struct Group {
     pub(crate) number: u64,
     /// Whether this is the key-value store beside a typed state machine.
     pub(crate) is_store: bool,
+}
+
+impl Group {
+    fn parse(cluster: &str, group: &str) -> Option<Group> {
+        let store = group.strip_suffix("-store");
+        let number = store.unwrap_or(group).parse().ok()?;
+        Some(Group { cluster: ClusterId(hex(cluster)?), number, is_store: store.is_some() })
+    }
 }
 
 impl fmt::Display for Group {
@@ -74,7 +93,8 @@ pub(crate) enum File {
     Base { index: Index, id: u64, parts: u64 },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
 pub(crate) struct Name {
     pub(crate) run: Run,
     pub(crate) file: File,
@@ -84,9 +104,7 @@ impl Name {
     /// Returns `None` for any name that an archive would not write.
     pub(crate) fn parse(text: &str) -> Option<Name> {
         let [cluster, group, timeline, run, file] = split(text, '/')?;
-        let store = group.strip_suffix("-store");
-        let number = store.unwrap_or(group).parse().ok()?;
-        let group = Group { cluster: ClusterId(hex(cluster)?), number, is_store: store.is_some() };
+        let group = Group::parse(cluster, group)?;
         let [id, parent, fork, first] = split(run, '-')?;
         let timeline = TimelineId(hex(timeline)?);
         let fork = Index(decimal(fork)?);
@@ -125,6 +143,51 @@ impl fmt::Display for Name {
             File::Part { index, id, number } => write!(f, "{:016}-{id:016x}-{number}.part", index.0),
             File::Base { index, id, parts } => write!(f, "{:016}-{id:016x}-{parts}.base", index.0),
         }
+    }
+}
+
+impl From<Name> for String {
+    fn from(name: Name) -> String {
+        name.to_string()
+    }
+}
+
+impl TryFrom<String> for Name {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Name, &'static str> {
+        Name::parse(&text).ok_or("invalid object name")
+    }
+}
+
+/// The name of an empty object, by which the members recognize their archive. Version 0.1.4 writes none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Label {
+    pub(crate) group: Group,
+    pub(crate) timeline: TimelineId,
+    /// The ID in the cluster's record.
+    pub(crate) id: u64,
+    pub(crate) parent: Option<Parent>,
+}
+
+impl Label {
+    /// Returns `None` for any name that an archive would not write.
+    pub(crate) fn parse(text: &str) -> Option<Label> {
+        let [cluster, group, timeline, file] = split(text, '/')?;
+        let [id, parent, index] = split(file.strip_suffix(".label")?, '-')?;
+        let parent = Parent { timeline: TimelineId(hex(parent)?), index: Index(decimal(index)?) };
+        let parent = Some(parent).filter(|parent| parent.timeline.0 != 0);
+        let label =
+            Label { group: Group::parse(cluster, group)?, timeline: TimelineId(hex(timeline)?), id: hex(id)?, parent };
+        Some(label).filter(|label| label.to_string() == text)
+    }
+}
+
+impl fmt::Display for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Label { group, timeline, id, parent } = self;
+        let parent = parent.unwrap_or(Parent { timeline: TimelineId(0), index: Index::ZERO });
+        write!(f, "{group}/{timeline}/{id:016x}-{}-{}.label", parent.timeline, parent.index)
     }
 }
 
@@ -167,6 +230,9 @@ mod tests {
         for (text, file) in files {
             assert_eq!(Name::parse(&format!("{RUN}/{text}")), Some(Name { run, file }));
         }
+        let parent = Some(Parent { timeline: TimelineId(6), index: Index(30) });
+        let text = "00000000000000ab/2-store/0000000000000007/0000000000000009-0000000000000006-30.label";
+        assert_eq!(Label::parse(text), Some(Label { group, timeline: TimelineId(7), id: 9, parent }));
     }
 
     #[test]

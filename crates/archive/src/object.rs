@@ -2,7 +2,10 @@
 //!
 //! Each object is an LZ4 frame, which may be encrypted. Its data includes its own name, which exposes swapped objects.
 
-use std::io::{self, Read, Write};
+use std::{
+    fmt::Display,
+    io::{self, Read, Write},
+};
 
 use age::DecryptError;
 use bytes::{Buf, BufMut, Bytes};
@@ -31,12 +34,12 @@ pub(crate) const STORED_BYTES_MAX: u64 = DATA_BYTES_MAX + (1 << 20);
 const HEAD_BYTES_MAX: usize = 4096;
 const CORRUPT: &str = "it is truncated or corrupt";
 
-/// Records that the entries up to `index` had been applied at `time`, in Unix milliseconds.
+/// Records that the entries up to `index` had been written at `time`, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Note {
     pub(crate) time: u64,
     pub(crate) index: Index,
-    /// The entries after this index are from the last second. The node may have missed the time of earlier ones.
+    /// The entries after this index are from the last two seconds. Earlier ones without a note have no known time.
     pub(crate) since: Index,
 }
 
@@ -114,7 +117,7 @@ impl Head {
 }
 
 /// Returns an object's stored form before encryption.
-pub(crate) fn seal(name: &Name, payload: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn seal(name: &impl Display, payload: &[u8]) -> io::Result<Vec<u8>> {
     let info = FrameInfo::new().block_size(BlockSize::Max256KB);
     let mut frame = FrameEncoder::with_frame_info(info, Vec::new());
     for part in [MAGIC, &[VERSION][..], &checksum(payload), name.to_string().as_bytes(), b"\n", payload] {
@@ -124,7 +127,7 @@ pub(crate) fn seal(name: &Name, payload: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Verifies an object, and returns its payload.
-pub(crate) fn unseal(name: &Name, stored: &[u8]) -> Result<Bytes, ArchiveError> {
+pub(crate) fn unseal(name: &impl Display, stored: &[u8]) -> Result<Bytes, ArchiveError> {
     let mut data = Vec::new();
     let mut frame = FrameDecoder::new(stored).take(DATA_BYTES_MAX);
     let read = frame.read_to_end(&mut data);
@@ -149,13 +152,13 @@ fn checksum(payload: &[u8]) -> [u8; 4] {
     crc32fast::hash(payload).to_le_bytes()
 }
 
-pub(crate) fn damaged(name: &Name, what: impl Into<String>) -> ArchiveError {
+pub(crate) fn damaged(name: &impl Display, what: impl Into<String>) -> ArchiveError {
     ArchiveError::Damaged { name: name.to_string(), what: what.into() }
 }
 
 impl Archive {
     /// Stores an object, and returns its size.
-    pub(crate) fn put(&self, name: &Name, payload: &[u8]) -> Result<u64, ArchiveError> {
+    pub(crate) fn put(&self, name: &impl Display, payload: &[u8]) -> Result<u64, ArchiveError> {
         let put = |stored: Vec<u8>| self.store.put(&name.to_string(), &stored).map(|()| stored.len() as u64);
         let failed = |source| ArchiveError::Store { operation: "write to the archive".to_owned(), source };
         let encrypt = |sealed: Vec<u8>| match &self.keys {
@@ -165,13 +168,13 @@ impl Archive {
         seal(name, payload).and_then(encrypt).and_then(put).map_err(failed)
     }
 
-    pub(crate) fn delete(&self, names: impl IntoIterator<Item = Name>) -> Result<(), ArchiveError> {
+    pub(crate) fn delete(&self, names: impl IntoIterator<Item = impl Display>) -> Result<(), ArchiveError> {
         let names = Vec::from_iter(names.into_iter().map(|name| name.to_string()));
         let failed = |source| ArchiveError::Store { operation: "delete from the archive".to_owned(), source };
         if names.is_empty() { Ok(()) } else { self.store.delete_many(&names).map_err(failed) }
     }
 
-    pub(crate) fn get(&self, name: &Name) -> Result<Bytes, ArchiveError> {
+    pub(crate) fn get(&self, name: &impl Display) -> Result<Bytes, ArchiveError> {
         let stored = retry(self.retry_timeout, |_| false, || self.store.get(&name.to_string()));
         let stored = stored.map_err(|source| match Fault::of(&source) {
             Fault::Missing => damaged(name, "it is missing"),
@@ -181,7 +184,16 @@ impl Archive {
         unseal(name, &self.decrypt(name, stored)?)
     }
 
-    fn decrypt(&self, name: &Name, stored: Vec<u8>) -> Result<Vec<u8>, ArchiveError> {
+    /// Returns an object's stored size, or `None` if it is missing.
+    pub(crate) fn size(&self, name: &impl Display) -> Result<Option<u64>, ArchiveError> {
+        match self.store.size(&name.to_string()) {
+            Ok(size) => Ok(Some(size)),
+            Err(error) if Fault::of(&error) == Fault::Missing => Ok(None),
+            Err(source) => Err(ArchiveError::Store { operation: "read the archive".to_owned(), source }),
+        }
+    }
+
+    fn decrypt(&self, name: &impl Display, stored: Vec<u8>) -> Result<Vec<u8>, ArchiveError> {
         match &self.keys {
             None if stored.starts_with(AGE_MAGIC) => Err(ArchiveError::KeyRequired),
             None => Ok(stored),

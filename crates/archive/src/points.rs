@@ -28,7 +28,7 @@ pub enum Until {
     Latest,
     /// This log index, which for the key-value store is a revision.
     Index(Index),
-    /// This time, by the archiving leader's clock. The state includes no later write, and may lack the last second's.
+    /// This time, by the cluster's clock. The state includes no later write, and may lack the last two seconds'.
     Time(SystemTime),
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for Until {
 pub struct Point {
     /// The last entry in the state.
     pub index: Index,
-    /// A time within about a second of that entry, by the archiving leader's clock, if the archive has one.
+    /// A time within about a second of that entry, by the cluster's clock, if the archive has one.
     pub time: Option<SystemTime>,
 }
 
@@ -64,7 +64,7 @@ impl fmt::Display for Point {
 /// A target's place in a history.
 pub(crate) struct Found {
     pub(crate) point: Point,
-    /// Whether the target is later than the last archived write.
+    /// Whether the target is later than the history's last note.
     pub(crate) is_beyond: bool,
 }
 
@@ -132,11 +132,12 @@ impl Archive {
 
     /// Stops at the last note before the clock passes `time`, which it must have shown exactly once.
     fn find_time(&self, history: &History, time: u64) -> Result<Option<Found>, ArchiveError> {
-        let unknown = |indexes| ArchiveError::UnknownTime { target: Until::Time(from_millis(time)), indexes };
+        let unknown =
+            |indexes, times| ArchiveError::UnknownTime { target: Until::Time(from_millis(time)), indexes, times };
         let passages = passages(&self.notes_around(history, time)?, time);
         let (Some(first), Some(last)) = (passages.first(), passages.last()) else { return Ok(None) };
         let [&Passage { past, .. }] = Vec::from_iter(passages.iter().filter(|passage| !passage.is_jump))[..] else {
-            return Err(unknown(first.after..=last.past.map_or(history.end(), |note| note.index)));
+            return Err(unknown(first.after..=last.past.map_or(history.end(), |note| note.index), None));
         };
         let before = past.map_or(history.end(), |note| note.index.prev());
         let before = if probes::RESTORE_OVERSHOOTS.is_on() { before.next() } else { before };
@@ -146,10 +147,12 @@ impl Archive {
             // The time falls into a gap.
             return Ok(None);
         }
-        if let Some(past) = past.filter(|_| note.time.saturating_add(PRECISION) < time)
+        // Version 0.1.4 notes when it has applied entries, so those after a recent note are recent too.
+        let may_be_old = |past: &Note| past.since >= past.index || note.time.saturating_add(PRECISION) < time;
+        if let Some(past) = past.filter(may_be_old)
             && self.has_command(history, note.index.next()..=past.since.min(past.index))?
         {
-            return Err(unknown(note.index..=past.index));
+            return Err(unknown(note.index..=past.index, Some(from_millis(note.time)..from_millis(past.time))));
         }
         let point = Point { index: note.index, time: Some(from_millis(note.time)) };
         Ok(Some(Found { point, is_beyond: past.is_none() && note.time < time }))

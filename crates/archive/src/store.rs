@@ -27,6 +27,25 @@ pub trait ObjectStore: Debug + Send + Sync + 'static {
     /// Fails with [`ErrorKind::NotFound`] if there is no such object, and with [`ColdObject`] if it is offline.
     fn get(&self, name: &str) -> io::Result<Vec<u8>>;
 
+    /// Returns an object's size. Override this if the store can tell without reading it.
+    ///
+    /// # Errors
+    /// Fails with [`ErrorKind::NotFound`] only if the store has been reached, and has no such object.
+    fn size(&self, name: &str) -> io::Result<u64> {
+        match self.get(name) {
+            Err(error) if Fault::of(&error) == Fault::Cold => {
+                let folder = name.rsplit_once('/').map_or("", |(folder, _)| folder);
+                self.list(folder)?.iter().find(|object| object.name == name).map(|object| object.bytes).ok_or(error)
+            }
+            content => content.map(|content| content.len() as u64),
+        }
+    }
+
+    /// Names the store's location for operators, without any secret. Default: the type's name.
+    fn place(&self) -> String {
+        std::any::type_name::<Self>().to_owned()
+    }
+
     /// Lists all objects below `folder`, in any order. The empty name stands for the whole store. Names
     /// that an archive would not write may be omitted.
     ///

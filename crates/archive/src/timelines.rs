@@ -5,21 +5,21 @@ use std::{
     collections::BTreeSet,
     io::{self, ErrorKind},
     ops::RangeInclusive,
+    time::SystemTime,
 };
 
 use coracle::core::{ClusterId, EntryBatch, Index};
 
 use crate::{
-    Archive, ArchiveError, Point, TimelineId,
-    catalog::{self, History, Listed},
-    name::Name,
+    Archive, ArchiveError, Parent, Point, TimelineId,
+    catalog::{self, History, Listed, Listing, Span},
+    name::{Label, Name},
     store::retry,
 };
 
 /// One history of one Raft group.
 ///
-/// A group usually has a single timeline. A clone of the cluster or a restored machine image starts another one, and so
-/// does a leader whose log no longer reaches back to the archive's end.
+/// A group has a single timeline, unless a clone of the cluster or a restored machine image has added another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timeline {
@@ -35,6 +35,10 @@ pub struct Timeline {
     pub ranges: Vec<RangeInclusive<Point>>,
     /// The size of its objects.
     pub bytes: u64,
+    /// The time of its last upload, by the store's clock.
+    pub modified: SystemTime,
+    /// The point from which its cluster was restored, if that is known.
+    pub parent: Option<Parent>,
 }
 
 impl Archive {
@@ -56,27 +60,33 @@ impl Archive {
             is_store: history.tip.group.is_store,
             ranges: history.ranges().map(|range| self.points(history, range)).collect::<Result<_, _>>()?,
             bytes: sizes.fold(0, u64::saturating_add),
+            modified: history.modified(),
+            parent: history.label.and_then(|label| label.parent),
         })
     }
 
     /// Returns all histories, unless the keys fit none of them.
     pub(crate) fn open(&self) -> Result<Vec<History>, ArchiveError> {
-        let objects = self.list("")?;
+        let Listing { objects, labels } = self.list("")?;
         self.check_keys_for_reading(&objects)?;
-        self.histories(&objects)
+        let mut all = self.histories(&objects)?;
+        for History { tip, label, .. } in &mut all {
+            *label = labels.iter().find(|label| (label.group, label.timeline) == (tip.group, tip.timeline)).copied();
+        }
+        Ok(all)
     }
 
-    /// Returns the objects below `folder`, sorted by name.
-    pub(crate) fn list(&self, folder: &str) -> Result<Vec<Listed>, ArchiveError> {
+    pub(crate) fn list(&self, folder: &str) -> Result<Listing, ArchiveError> {
         let failed = |source| ArchiveError::Store { operation: "list the archive".to_owned(), source };
         // This is a reader's first request, so the address is probably wrong, and no progress is lost.
         let is_final = |error: &io::Error| error.kind() == ErrorKind::ConnectionRefused;
-        let objects = retry(self.retry_timeout, is_final, || self.store.list(folder)).map_err(failed)?.into_iter();
-        let mut objects: Vec<Listed> = objects
+        let stored = retry(self.retry_timeout, is_final, || self.store.list(folder)).map_err(failed)?;
+        let mut objects: Vec<Listed> = stored
+            .iter()
             .filter_map(|it| Some(Listed { name: Name::parse(&it.name)?, bytes: it.bytes, modified: it.modified }))
             .collect();
         objects.sort_by_key(|object| object.name);
-        Ok(objects)
+        Ok(Listing { objects, labels: stored.iter().filter_map(|it| Label::parse(&it.name)).collect() })
     }
 
     /// Returns the distinct histories, ordered by group, and then with the longest first.
@@ -91,6 +101,9 @@ impl Archive {
                     continue 'all;
                 }
                 if self.is_prefix(&history, longer)? {
+                    let in_gaps = Vec::from_iter(history.segments.iter().filter(|span| is_in_gap(span, longer)));
+                    longer.segments.extend(in_gaps);
+                    longer.segments.sort_by_key(|span| span.first);
                     longer.bases.extend(history.bases);
                     longer.bases.sort_by_key(|base| (base.index, base.name));
                     longer.bases.dedup_by_key(|base| base.name);
@@ -102,11 +115,12 @@ impl Archive {
         Ok(distinct)
     }
 
-    /// Returns whether `longer` has the same entries as `shorter`, as far as they have not been pruned.
+    /// Returns whether `longer` has the same entries as `shorter`, as far as it has not pruned or skipped them.
     fn is_prefix(&self, shorter: &History, longer: &History) -> Result<bool, ArchiveError> {
         let shared: BTreeSet<Name> = longer.segments.iter().map(|span| span.name).collect();
         let compare = || {
-            for span in shorter.segments_in(longer.start()..=Index::MAX).filter(|span| !shared.contains(&span.name)) {
+            let own = shorter.segments_in(longer.start()..=Index::MAX);
+            for span in own.filter(|span| !shared.contains(&span.name) && !is_in_gap(span, longer)) {
                 let range = span.first.max(longer.start())..=span.last;
                 let mut others = Vec::new();
                 for other in longer.segments_in(range.clone()) {
@@ -123,6 +137,16 @@ impl Archive {
     }
 }
 
+/// Returns whether a segment lies within a gap that a leader has declared, because it did not know of that upload.
+/// Entries are still missing after it, so even a clone's segment could not become part of a later state.
+fn is_in_gap(span: &Span, history: &History) -> bool {
+    let next = history.segments.partition_point(|other| other.last < span.first);
+    history.segments.get(next).is_some_and(|next| {
+        let run = next.name.run;
+        run.first == next.first && run.fork < span.first && span.last.next() < run.first
+    })
+}
+
 /// Returns whether two histories are in the same timeline's folder.
 pub(crate) fn are_related(one: &History, other: &History) -> bool {
     (one.tip.group, one.tip.timeline) == (other.tip.group, other.tip.timeline)
@@ -135,7 +159,12 @@ pub(crate) fn is_alone(history: &History, all: &[History]) -> bool {
 
 /// Returns the timeline's own ID, or the last run's if two leaders have continued it differently.
 pub(crate) fn id_of(history: &History, all: &[History]) -> TimelineId {
-    if is_alone(history, all) { history.tip.timeline } else { TimelineId(history.tip.id) }
+    match history.tip {
+        tip if is_alone(history, all) => tip.timeline,
+        // In version 0.1.4, a first run has its timeline's ID, which passes to the survivor if this branch is deleted.
+        tip if tip.id == tip.timeline.0 => TimelineId(!tip.id),
+        tip => TimelineId(tip.id),
+    }
 }
 
 /// Returns whether two logs have the same entries in `range`, however they are batched.

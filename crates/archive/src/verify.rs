@@ -9,7 +9,7 @@ use crate::{
     catalog::History,
     name::Name,
     object::damaged,
-    replay::{Observer, Scratch},
+    rebuild::{Destination, Observer, Rebuild},
     timelines::{are_related, id_of},
 };
 
@@ -75,12 +75,13 @@ impl Archive {
 
     fn unreadable_objects(&self, history: &History) -> Result<Vec<ArchiveError>, ArchiveError> {
         let mut errors = Vec::new();
-        for span in &history.segments {
-            keep_error(self.read_segment(&span.name), &mut errors)?;
+        for segment in self.read_ahead(history.segments.iter().map(|span| span.name), Archive::read_segment) {
+            keep_error(segment, &mut errors)?;
         }
         for base in &history.bases {
             if base.is_complete {
-                base.parts().try_for_each(|part| keep_error(self.get(&part), &mut errors).map(drop))?;
+                let mut parts = self.read_ahead(base.parts(), Archive::get);
+                parts.try_for_each(|part| keep_error(part, &mut errors).map(drop))?;
                 keep_error(self.read_head(base), &mut errors)?;
             } else {
                 // This stops at the first missing part, because the name may claim any number.
@@ -95,12 +96,11 @@ impl Archive {
         let mut is_replayed = false;
         for range in history.ranges() {
             let Some(base) = history.bases_in(range.clone()).next() else { continue };
-            let head = self.read_head(base)?;
-            if head.machine.kind != MachineKind::KeyValue {
+            if self.read_head(base)?.machine.kind != MachineKind::KeyValue {
                 return Ok(false);
             }
-            let (_scratch, machine) = Scratch::create(scratch)?;
-            self.replay_from(history, base, head, machine, *range.end(), &Observer::default())?;
+            let rebuild = Rebuild { archive: self, history, index: *range.end(), observer: &Observer::default() };
+            rebuild.apply_after(base, rebuild.install(base, Destination::Scratch(scratch))?)?;
             is_replayed = true;
         }
         Ok(is_replayed)
@@ -120,13 +120,14 @@ fn keep_error<T>(result: Result<T, ArchiveError>, errors: &mut Vec<ArchiveError>
 }
 
 /// Returns an error for each hole that no leader has declared, including one after an earlier part of the timeline.
-fn missing_entries(history: &History, all: &[History]) -> Vec<ArchiveError> {
+pub(crate) fn missing_entries(history: &History, all: &[History]) -> Vec<ArchiveError> {
     let earlier = all.iter().find(|other| are_related(other, history) && other.end().next() < history.start());
     let lost = earlier.zip(history.segments.first()).map(|(earlier, first)| missing_before(&first.name, earlier.end()));
     // Interrupted pruning may leave holes before the first snapshot.
     let kept = history.bases.first().map_or(Index::ZERO, |base| base.index);
     let holes = history.segments.iter().zip(history.segments.iter().skip(1)).filter(|(earlier, later)| {
-        let is_declared = (later.name.run.fork, later.name.run.first) == (earlier.last, later.first);
+        // A former leader's late upload may fill the beginning of a gap.
+        let is_declared = later.name.run.fork <= earlier.last && later.name.run.first == later.first;
         earlier.last.next() != later.first && !is_declared && later.first > kept
     });
     lost.into_iter().chain(holes.map(|(earlier, later)| missing_before(&later.name, earlier.last))).collect()

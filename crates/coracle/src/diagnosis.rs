@@ -31,8 +31,9 @@ impl Node {
     /// # }
     /// ```
     pub async fn diagnose(&self) -> Diagnosis {
-        let store = OptionFuture::from(self.running_store().map(|store| store.main().diagnose()));
-        self.complete(join(self.main().diagnose(), store).await.0)
+        let check = async |group: &Node| join(group.main().diagnose(), group.check_archive()).await.0;
+        let store = OptionFuture::from(self.running_store().map(check));
+        self.complete(join(check(self), store).await.0)
     }
 
     /// Returns the node's current problems at once, using the checks of the latest [`Node::diagnose`] call. Without

@@ -343,9 +343,7 @@ impl GroupBuilder {
         // The group may be deleted while it replays its log.
         drop(reservation);
         let node = Node::new(node, changes, kv, space, transport, None);
-        if let Some(archiver) = settings.archiver {
-            archiver.start(&node, node.downgrade());
-        }
+        crate::archive::start(&node, settings.archiver.as_ref(), None);
         let node = Box::pin(node.finish_start(&process.leader_waits)).await?;
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);

@@ -176,13 +176,13 @@ pub use coracle_transport_tcp::{StreamTransport, TcpOptions};
 pub mod internal {
     pub mod probes;
 
-    pub use coracle_node::{
-        Node as GroupNode,
-        internal::{OtherGroups, lost_writes, read_entries},
-    };
+    pub use coracle_node::internal::{ArchiveHandle, OtherGroups, Pinned, UploadRequest, lost_writes};
 
     pub use crate::{
-        archive::{ArchivedGroup, Archiver},
+        archive::{
+            ARCHIVE_RECORD_FORMAT, ArchiveAccess, ArchiveHealth, ArchiveLeading, ArchivePlace, ArchiveProgress,
+            ArchiveRecord, ArchiveReport, ArchivedGroup, Archiver, Lineage,
+        },
         combined::StoreState,
         compare::{is_store_comparing, name_reordered_fields},
         diagnosis::certificate_problem,

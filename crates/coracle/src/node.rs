@@ -18,7 +18,7 @@ use coracle_typed::internal::Link;
 
 use crate::{
     Builder, LocalKv, TransportOptions,
-    archive::SharedStatus,
+    archive::ArchiveHealth,
     combined::{CombinedKv, CombinedStore},
     compare,
     machine::MachineChanges,
@@ -51,7 +51,7 @@ pub(crate) struct NodeParts {
     pub(crate) typed: Option<Arc<TypedClient>>,
     /// The key-value store, if it runs beside a typed state machine.
     pub(crate) combined: Option<Arc<CombinedStore>>,
-    pub(crate) archive: SharedStatus,
+    pub(crate) archive: Arc<ArchiveHealth>,
     transport: TransportOptions,
 }
 
@@ -145,7 +145,7 @@ impl Node {
             comparisons,
             typed,
             combined,
-            archive: SharedStatus::default(),
+            archive: Arc::default(),
             transport,
         };
         Node { parts: Arc::new(parts) }

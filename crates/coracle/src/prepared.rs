@@ -9,8 +9,13 @@ use coracle_transport::Transport;
 use futures_util::future::BoxFuture;
 
 use crate::{
-    BuildError, Node, StorageUrl, TransportOptions, archive::PreparedArchiver, combined::PreparedStore,
-    machine::Machine, node::KvOptions, space::Space, startup::LeaderWaits,
+    BuildError, Node, StorageUrl, TransportOptions,
+    archive::{self, Archiver},
+    combined::PreparedStore,
+    machine::Machine,
+    node::KvOptions,
+    space::Space,
+    startup::LeaderWaits,
 };
 
 /// A node that has opened its store but is not listening yet. Returned by
@@ -33,7 +38,7 @@ pub struct PreparedNode {
     pub(crate) space: Arc<Space>,
     /// The key-value store, if it runs beside a typed state machine.
     pub(crate) beside: Option<PreparedStore>,
-    pub(crate) archiver: Option<PreparedArchiver>,
+    pub(crate) archiver: Option<Arc<dyn Archiver>>,
 }
 
 impl PreparedNode {
@@ -68,7 +73,7 @@ impl PreparedNode {
             kv,
             new_store,
             space,
-            mut beside,
+            beside,
             archiver,
         } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
@@ -81,14 +86,9 @@ impl PreparedNode {
         }
         let combined = beside.as_ref().map(|store| store.combined.clone());
         let node = Node::new(node, changes, kv.clone(), space, transport_options, combined);
-        if let Some(archiver) = archiver {
-            if let Some(store) = &mut beside {
-                store.archive_beside(&archiver);
-            }
-            archiver.start(&node, node.downgrade());
-        }
+        archive::start(&node, archiver.as_ref(), None);
         if let Some(store) = beside {
-            Box::pin(store.start(&node, kv)).await?;
+            Box::pin(store.start(&node, kv, archiver)).await?;
         }
         Box::pin(node.finish_start(&LeaderWaits::default())).await
     }

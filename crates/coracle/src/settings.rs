@@ -11,7 +11,7 @@ use coracle_transport::{Address, AddressError, Transport};
 
 use crate::{
     BuildError, StorageUrl, StorageUrlError, StoreOptions,
-    archive::PreparedArchiver,
+    archive::Archiver,
     machine::Machine,
     node::KvOptions,
     open::{CustomTransport, GivenStore, TransportOptions},
@@ -43,7 +43,7 @@ pub(crate) struct GroupSettings {
     pub(crate) start: StartOptions,
     /// `None` leaves the lease duration in the options alone.
     pub(crate) lease_reads: Option<bool>,
-    pub(crate) archiver: Option<PreparedArchiver>,
+    pub(crate) archiver: Option<std::sync::Arc<dyn Archiver>>,
 }
 
 impl GroupSettings {
@@ -391,10 +391,11 @@ macro_rules! group_setters {
         }
 
         /// Copies snapshots and the log to an `Archive` from the `coracle-archive` crate, from which the state at any
-        /// second can be restored. Give every member the same archive; the leader writes it. Default: none.
+        /// second can be restored. Give every member the same archive; the leader writes it. The cluster remembers
+        /// it until [`Node::disable_archive`](crate::Node::disable_archive). Default: none.
         pub fn archive(mut self, archive: impl $crate::internal::Archiver) -> Self {
-            let archive = std::sync::Arc::new(archive);
-            self.group.archiver = Some($crate::archive::PreparedArchiver::new(archive, &mut self.group.start));
+            self.group.archiver = Some(std::sync::Arc::new(archive));
+            self.group.start.has_archive = true;
             self
         }
 

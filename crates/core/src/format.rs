@@ -34,10 +34,11 @@ pub enum ClusterFormat {
     /// edits of packed collections, permission checks for renamed collections, and a limit on the ranking members in a
     /// reply.
     V0_1_4 = 19,
-    /// Adds [dated time entries](crate::Entry::dated_time), and the expiry of idle sessions' replies. In the key-value
-    /// store, TTLs count outages and may exceed ten years, and keyspace events are disabled by default. This format is
-    /// a draft, whose number changes whenever its contents do.
-    V0_2_0 = 21,
+    /// Adds [dated time entries](crate::Entry::dated_time), the [archive record](crate::Membership::archive_record),
+    /// and the expiry of idle sessions' replies. In the key-value store, TTLs count outages and may exceed ten years,
+    /// and keyspace events are disabled by default. This format is a draft, whose number changes whenever its contents
+    /// do.
+    V0_2_0 = 22,
 }
 
 impl ClusterFormat {
@@ -53,7 +54,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
-            21 => Some(ClusterFormat::V0_2_0),
+            22 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }

@@ -17,6 +17,9 @@ use crate::{ClusterFormat, Entry, EntryKind};
 /// in every cluster format, and [`ClusterFormat::time_resolution`] has the tightest bound for each.
 pub const TIME_RESOLUTION: Duration = Duration::from_millis(100);
 
+/// Upper bound on the time from a [date entry](Entry::date) to the commands and time entries before the next one.
+pub const DATE_RESOLUTION: Duration = Duration::from_millis(500);
+
 /// The resolution in a format with [light time entries](Entry::light_time).
 const FINE_RESOLUTION: Duration = Duration::from_millis(5);
 
@@ -24,6 +27,8 @@ const FINE_RESOLUTION: Duration = Duration::from_millis(5);
 const LIGHT: u8 = 1;
 /// The byte that follows the time in a dated time entry, before the two ends of its [`WallTime`].
 const DATED: u8 = 2;
+/// The first byte of a date entry, before the two ends of its [`WallTime`].
+const DATE: u8 = 3;
 
 /// First cluster format with time entries. It precedes `ClusterFormat::V0_1_1`, because other drivers of the core may
 /// have chosen this number.
@@ -48,6 +53,23 @@ pub struct WallTime {
 }
 
 impl WallTime {
+    /// Stands for a time on which the voters do not agree.
+    pub const UNKNOWN: WallTime = WallTime { earliest: i64::MIN, latest: i64::MAX };
+
+    /// Returns whether this places the entries that a [date entry](Entry::date) precedes within two seconds.
+    pub const fn is_precise(self) -> bool {
+        self.latest.saturating_sub(self.earliest) <= 2000 - DATE_RESOLUTION.as_millis() as i64
+    }
+
+    fn encode(self) -> [[u8; 8]; 2] {
+        [self.earliest, self.latest].map(i64::to_be_bytes)
+    }
+
+    fn decode(bytes: &[u8]) -> Option<WallTime> {
+        let (&[earliest, latest], []) = bytes.as_chunks() else { return None };
+        Some(WallTime { earliest: i64::from_be_bytes(earliest), latest: i64::from_be_bytes(latest) })
+    }
+
     /// Moves both ends by `millis`, which may be negative. Saturates on overflow.
     #[must_use]
     pub const fn shifted(self, millis: i64) -> WallTime {
@@ -144,10 +166,22 @@ impl Entry {
         Entry { kind: EntryKind::Noop, data: [&time.0.to_be_bytes()[..], &[LIGHT]].concat().into() }
     }
 
-    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 21.
+    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 22.
     pub fn dated_time(time: LogTime, wall: WallTime) -> Entry {
-        let data = [&time.0.to_be_bytes()[..], &[DATED], &wall.earliest.to_be_bytes(), &wall.latest.to_be_bytes()];
-        Entry { kind: EntryKind::Noop, data: data.concat().into() }
+        let data = [&time.0.to_be_bytes()[..], &[DATED], wall.encode().as_flattened()].concat();
+        Entry { kind: EntryKind::Noop, data: data.into() }
+    }
+
+    /// Creates a date entry, which tells an archive when the next entries in its term were appended. It is not a time
+    /// entry, and has no effect on any state, so it is valid in every cluster format.
+    pub fn date(wall: WallTime) -> Entry {
+        Entry { kind: EntryKind::Noop, data: [&[DATE], wall.encode().as_flattened()].concat().into() }
+    }
+
+    /// Returns the wall time if this is a [date entry](Entry::date).
+    pub fn as_date(&self) -> Option<WallTime> {
+        let data = (self.kind == EntryKind::Noop).then_some(&self.data[..])?;
+        WallTime::decode(data.strip_prefix(&[DATE])?)
     }
 
     /// Returns the time if this is any kind of time entry.
@@ -160,10 +194,7 @@ impl Entry {
     /// Returns the wall time if this is a [dated time entry](Entry::dated_time).
     pub fn wall_time(&self) -> Option<WallTime> {
         let data = (self.kind == EntryKind::Noop).then_some(&self.data[..])?;
-        let (&[earliest, latest], []) = data.get(size_of::<u64>()..)?.strip_prefix(&[DATED])?.as_chunks() else {
-            return None;
-        };
-        Some(WallTime { earliest: i64::from_be_bytes(earliest), latest: i64::from_be_bytes(latest) })
+        WallTime::decode(data.get(size_of::<u64>()..)?.strip_prefix(&[DATED])?)
     }
 
     /// Returns whether this is a [light time entry](Entry::light_time).
@@ -217,6 +248,17 @@ mod tests {
         let cut = Entry { kind: EntryKind::Noop, data: dated.data.slice(..24) };
         for other in [Entry::time(time), Entry::light_time(time), Entry::command(dated.data), cut] {
             assert_eq!(other.wall_time(), None, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn date_entry_is_no_time_entry() {
+        let wall = WallTime { earliest: 2, latest: 0x0406 };
+        let date = Entry::date(wall);
+        assert_eq!(date.data, b"\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\x04\x06"[..]);
+        assert_eq!((date.as_date(), date.log_time(), date.wall_time()), (Some(wall), None, None));
+        for other in [Entry::noop(), Entry::dated_time(LogTime(3 << 56), wall), Entry::command(date.data)] {
+            assert_eq!(other.as_date(), None, "{other:?}");
         }
     }
 

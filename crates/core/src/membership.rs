@@ -4,7 +4,7 @@ use alloc::{collections::BTreeSet, string::String, vec::Vec};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::{ClusterId, DecodeError, Incarnation, NodeId, quorum::Quorum};
+use crate::{ClusterFormat, ClusterId, DecodeError, Incarnation, NodeId, quorum::Quorum};
 
 /// A node's role in a membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,8 +75,8 @@ pub struct Membership {
     /// The old voters during joint consensus, sorted; empty otherwise.
     pub outgoing: Vec<NodeId>,
     /// Pending changes that succeed or fail independently, as one sorted list of nodes per request. Empty unless
-    /// several requests are pending. If the cluster format is above 1, the last list encodes it; use
-    /// [`Membership::format`] to read it.
+    /// several requests are pending. If the cluster format is above 1, the last list encodes that and the archive
+    /// record; use [`Membership::format`] and [`Membership::archive_record`] to read them.
     #[cfg_attr(feature = "serde", serde(default))]
     pub changes: Vec<Vec<NodeId>>,
 }
@@ -87,6 +87,9 @@ const VERSION: u8 = 1;
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);
+
+/// First cluster format with an archive record.
+pub(crate) const ARCHIVE_FORMAT: u32 = ClusterFormat::V0_2_0.number();
 
 impl Membership {
     /// Creates a membership of `voters` without addresses, for tests and in-process groups.
@@ -161,29 +164,58 @@ impl Membership {
     /// Leaders switch formats with [`Raft::switch_format`](crate::Raft::switch_format). Use this method only to build a
     /// log without a leader.
     #[must_use]
-    pub fn with_format(mut self, format: u32) -> Membership {
+    pub fn with_format(self, format: u32) -> Membership {
+        let record = self.archive_record();
+        self.with_trailer(format, &record)
+    }
+
+    /// Returns the settings and the position of the group's continuous backup, which are opaque to the core. They are
+    /// kept here because every snapshot includes the membership, whatever the state machine.
+    pub fn archive_record(&self) -> Bytes {
+        let Some((NodeId(len), words)) = self.split_changes().2.split_first() else { return Bytes::new() };
+        words.iter().flat_map(|word| word.0.to_le_bytes()).take(*len as usize).collect()
+    }
+
+    /// Returns the same membership with another archive record, unless its cluster format has none.
+    ///
+    /// Leaders call [`Raft::set_archive_record`](crate::Raft::set_archive_record) instead.
+    #[must_use]
+    pub fn with_archive_record(self, record: &[u8]) -> Membership {
+        let format = self.format();
+        self.with_trailer(format, record)
+    }
+
+    /// Replaces the last list in `changes`. A new field would be lost by transports that copy each known one.
+    pub(crate) fn with_trailer(mut self, format: u32, record: &[u8]) -> Membership {
         self.changes.truncate(self.requests().len());
-        if format > 1 {
-            self.changes.push([FORMAT_MARK, NodeId(u64::from(format))].into());
+        let mut trailer = Vec::from([FORMAT_MARK, NodeId(u64::from(format))]);
+        if format >= ARCHIVE_FORMAT && !record.is_empty() {
+            let word = |bytes: &[u8]| NodeId(bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)));
+            trailer.push(NodeId(record.len() as u64));
+            trailer.extend(record.chunks(size_of::<u64>()).map(word));
         }
+        self.changes.extend((format > 1).then_some(trailer));
         self
     }
 
-    /// Returns `changes` without the cluster format.
+    /// Returns `changes` without the cluster format and the archive record.
     pub(crate) fn requests(&self) -> &[Vec<NodeId>] {
         self.split_changes().0
     }
 
-    /// Returns the requests in `changes`, and the cluster format.
-    fn split_changes(&self) -> (&[Vec<NodeId>], u32) {
+    /// Returns the requests in `changes`, the cluster format, and the archive record's length followed by its words.
+    fn split_changes(&self) -> (&[Vec<NodeId>], u32, &[NodeId]) {
         if let Some((last, requests)) = self.changes.split_last()
-            && let [FORMAT_MARK, NodeId(format)] = last[..]
+            && let [FORMAT_MARK, NodeId(format), ref record @ ..] = last[..]
             && let Ok(format) = u32::try_from(format)
             && format > 1
+            && record.split_first().is_none_or(|(NodeId(len), words)| {
+                format >= ARCHIVE_FORMAT && len.div_ceil(size_of::<u64>() as u64) == words.len() as u64
+            })
         {
-            return (requests, format);
+            return (requests, format, record);
         }
-        (&self.changes, 1)
+        (&self.changes, 1, &[])
     }
 
     /// Encodes the membership for log entries and snapshots.

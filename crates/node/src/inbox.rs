@@ -7,10 +7,15 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use coracle_core::{Body, Config, Index, Membership, Message, NodeId, RejectReason};
-use coracle_replica::{Completion, Input, LongQuery, RequestError, RequestId};
-use coracle_storage::{LoadedState, StorageError};
+use bytes::Bytes;
+use coracle_core::{Body, Config, Index, Membership, Message, NodeId, RejectReason, Term, WallTime};
+use coracle_replica::{
+    Completion, Input, LongQuery, RequestError, RequestId,
+    internal::{KeptSnapshots, StateView},
+};
+use coracle_storage::{LoadedState, SnapshotSource, StorageError};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
 
 use crate::{pacing::CampaignPermit, request::Request};
 
@@ -39,6 +44,40 @@ pub(crate) enum Control {
     StorageLost,
     /// A successor has asked to replace a member, whose silence a hibernating leader would not notice.
     SuccessorWaiting,
+    /// The upload that a shutdown waits for has ended.
+    Uploaded,
+}
+
+/// Work for the group's archive (C40).
+pub(crate) enum ArchiveStep {
+    ReadDate(oneshot::Sender<WallTime>),
+    AppendDate(oneshot::Sender<Option<Index>>),
+    /// Replaces the archive record if it is still `old`. Answered with the entry's term and index.
+    SetRecord {
+        old: Bytes,
+        new: Bytes,
+        reply: oneshot::Sender<Option<(Term, Index)>>,
+    },
+    Pin(oneshot::Sender<Result<Pinned, StorageError>>),
+    /// The state worker's response to `Pin`.
+    Pinned(Result<Option<StateView>, StorageError>),
+}
+
+/// A state from which a snapshot can be read for any length of time.
+pub enum Pinned {
+    /// A view of the state itself.
+    View {
+        /// The last entry in the state.
+        index: Index,
+        /// That entry's term.
+        term: Term,
+        /// The membership at that entry.
+        membership: Membership,
+        /// The snapshot.
+        source: Box<dyn SnapshotSource>,
+    },
+    /// The state has no such view, so the caller has to store a snapshot, which this keeps.
+    Stored(KeptSnapshots),
 }
 
 pub(crate) enum Item {
@@ -70,6 +109,7 @@ pub(crate) enum Item {
     KeepLog,
     CompactFirstEntry,
     Refresh(Box<RefreshStep>),
+    Archive(Box<ArchiveStep>),
     /// Progress from a query that runs on its own thread.
     LongQuery(Box<QueryStep>),
     /// An event from outside the event loop.

@@ -123,13 +123,17 @@ pub mod internal {
             FirstEntry, lost_writes,
             side_log::{contradicted_by, is_restoring, set_restoring},
         },
-        cluster::users::{UserSource, Users},
+        cluster::{
+            archive_link::UploadRequest,
+            users::{UserSource, Users},
+        },
         companion::start_companion,
         handle::{
             admin::snapshot_keeping_log,
+            archive::{ArchiveHandle, change_archive_record},
             hash_details::{hash_details, set_hash_details},
             other_groups::OtherGroups,
-            subscription::read_entries,
         },
+        inbox::Pinned,
     };
 }

@@ -256,8 +256,8 @@ pub struct StartOptions {
     /// Whether a node without data replaces the member at its address, and whether this node allows that as the leader.
     /// Requires [`BootstrapMode::Peers`] or [`BootstrapMode::Join`] with another node. Default: `false`.
     pub replace_wiped: bool,
-    /// Keeps log entries for an archive. The `coracle` crate sets it. Default: none.
-    pub log_hold: Option<coracle_replica::internal::LogHold>,
+    /// Whether the log is dated and kept from the start, for an archive. The `coracle` crate sets it. Default: `false`.
+    pub has_archive: bool,
     /// Tells whether the cluster has users. While it does, a node needs a peer certificate to add itself. The `coracle`
     /// crate sets it. Default: none.
     pub users: Option<UserSource>,

@@ -27,6 +27,9 @@ pub(crate) const REPLACE_REQUEST: RequestId = RequestId(RECORD_REQUEST.0 + 1);
 /// Request ID that makes the state machine load a newer state. Ordinary request IDs never get this high.
 pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
 
+/// Request ID that pins the state for the archive.
+pub(crate) const PIN: RequestId = RequestId(REFRESH.0 + 1);
+
 /// Marks the IDs of queries that a node answers even after it has withdrawn. The replica's own IDs use bit 59.
 pub(crate) const RESCUE: u64 = 1 << 58;
 

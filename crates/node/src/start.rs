@@ -287,9 +287,10 @@ impl Starting {
             replica.set_growth_check(reserve.may_grow);
             replica.set_margin_check(reserve.uses_margin);
         }
-        if let Some(hold) = &self.start.log_hold {
-            replica.set_log_hold(hold.clone());
+        if self.start.has_archive {
+            state.archive.hold.keep_after(coracle_core::Index::ZERO);
         }
+        replica.set_log_hold(state.archive.hold.clone());
         replica.set_hibernation(self.start.hibernate_after);
         replica.set_leader_priority(clock.now(), self.start.leader_priority);
         replica.set_state_health(storage.state_health.clone());

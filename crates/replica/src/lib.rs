@@ -119,5 +119,5 @@ pub use tombstone::{Tombstone, TombstoneError};
 pub mod internal {
     pub mod probes;
 
-    pub use crate::log_hold::LogHold;
+    pub use crate::{log_hold::LogHold, state_worker::StateView, streams::KeptSnapshots};
 }

@@ -7,11 +7,17 @@ use std::sync::{
 
 use coracle_core::Index;
 
-/// The last index that compaction may delete, shared with a [`Replica`](crate::Replica). The default keeps everything.
+/// The last index that compaction may delete, shared with a [`Replica`](crate::Replica). The default keeps nothing.
 ///
-/// The log's byte limit and the disk reserve override it (C7).
-#[derive(Clone, Debug, Default)]
+/// The log's byte limit and the disk reserve override it (C7). While it keeps anything, a leader dates its entries.
+#[derive(Clone, Debug)]
 pub struct LogHold(Arc<AtomicU64>);
+
+impl Default for LogHold {
+    fn default() -> LogHold {
+        LogHold(Arc::new(AtomicU64::new(Index::MAX.0)))
+    }
+}
 
 impl LogHold {
     /// Keeps the entries after `index`. The next compaction follows the new value.
@@ -19,7 +25,12 @@ impl LogHold {
         self.0.store(index.0, Ordering::Relaxed);
     }
 
-    pub(crate) fn index(&self) -> Index {
-        Index(self.0.load(Ordering::Relaxed))
+    /// Keeps nothing, because the group has no archive.
+    pub fn release(&self) {
+        self.keep_after(Index::MAX);
+    }
+
+    pub(crate) fn index(&self) -> Option<Index> {
+        Some(Index(self.0.load(Ordering::Relaxed))).filter(|index| *index != Index::MAX)
     }
 }

@@ -16,19 +16,19 @@ use crate::{
 pub struct SnapshotJob(Task, Option<JobGuard>);
 
 enum Task {
-    Snapshot(SnapshotWrite),
-    Stream(Measuring),
+    Snapshot(Box<SnapshotWrite>),
+    Stream(Box<Measuring>),
     /// `None` after it has run.
     Flush(Option<FlushJob>),
 }
 
 impl SnapshotJob {
     pub(crate) fn snapshot(writing: SnapshotWrite) -> SnapshotJob {
-        SnapshotJob(Task::Snapshot(writing), None)
+        SnapshotJob(Task::Snapshot(Box::new(writing)), None)
     }
 
     pub(crate) fn stream(measuring: Measuring) -> SnapshotJob {
-        SnapshotJob(Task::Stream(measuring), None)
+        SnapshotJob(Task::Stream(Box::new(measuring)), None)
     }
 
     pub(crate) fn flush(job: FlushJob) -> SnapshotJob {

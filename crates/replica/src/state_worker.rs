@@ -4,7 +4,9 @@ use std::{io, sync::Arc};
 
 use bytes::{Buf, Bytes};
 use coracle_core::{EntryBatch, EntryKind, Index, SnapshotMeta};
-use coracle_storage::{Applied, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
+use coracle_storage::{
+    Applied, MachineKind, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError,
+};
 
 use crate::{
     Completion, LongQuery, QueryWork, RequestId, SnapshotJob, SnapshotStreams, StateEffect, StateHealth, StateTime,
@@ -28,6 +30,9 @@ pub struct StateWorker {
     /// The reason for a suspension, after which the state machine takes no further calls.
     suspension: Option<String>,
 }
+
+/// A snapshot that is not stored, and its last index.
+pub type StateView = (Index, Box<dyn SnapshotSource>);
 
 /// Result of a [`StateEffect`].
 #[derive(Debug)]
@@ -131,6 +136,21 @@ impl StateWorker {
         Completion::Failed { what, is_log: false, is_damage: false }
     }
 
+    /// Returns a snapshot of the current state, without storing it. Returns `None` if the snapshot
+    /// is the application's own code, which may not expect to be read beside a later one.
+    ///
+    /// # Errors
+    /// Fails if the state is suspended or damaged, or if the state machine fails.
+    pub fn pin(&mut self) -> Result<Option<StateView>, StorageError> {
+        if self.suspension.is_some() || self.health().is_some_and(StateHealth::is_damaged) {
+            return Err(StorageError::Stopped("the state is suspended or damaged".to_owned()));
+        }
+        if self.machine.kind() == MachineKind::Custom || self.machine.external().is_some() {
+            return Ok(None);
+        }
+        Ok(Some((self.machine.applied().applied, self.machine.snapshot()?)))
+    }
+
     /// Carries out a [`StateEffect::Query`], but leaves most of a long query to the caller. Later effects need not wait
     /// for it.
     pub fn begin_query(&mut self, request: RequestId, query: Bytes) -> QueryWork {
@@ -231,7 +251,7 @@ fn delete_older_snapshots(
     applied: Index,
 ) -> Result<(), StorageError> {
     // Waiting for a commit's syncs could stall the event loop, and the next cleanup makes up for this one.
-    let Some(_no_commit) = streams.store_lock.try_lock() else { return Ok(()) };
+    let Some(_no_commit) = streams.store_lock.try_lock().filter(|_| !streams.skip_cleanup()) else { return Ok(()) };
     match store.latest()? {
         Some(latest) if latest.last_included_index <= applied => {
             probes::SNAPSHOT_CLEANUP.widen();
@@ -562,6 +582,19 @@ mod tests {
         worker.run(StateEffect::InstallSnapshot { meta: meta(9).into() });
         assert_eq!(store.latest().unwrap().map(|meta| meta.content), Some(9));
         assert_eq!(store.count(), 1);
+    }
+
+    #[test]
+    fn c40_kept_snapshot_outlasts_a_limited_number_of_later_ones() {
+        let store = Arc::new(MemorySnapshots::default());
+        let mut worker = StateWorker::new(Box::new(List::new(None)), store.clone());
+        let _kept = worker.streams().keep_stored();
+        let counts = (1..=20).map(|index| {
+            apply(&mut worker, index);
+            take(&mut worker, index).run();
+            store.count()
+        });
+        assert_eq!(Vec::from_iter(counts.skip(14)), [15, 16, 2, 2, 2, 2]);
     }
 
     /// Snapshot store that delays a received snapshot's commit until older snapshots are about to be deleted.

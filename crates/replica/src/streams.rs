@@ -5,7 +5,10 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use bytes::{Bytes, BytesMut};
@@ -25,6 +28,8 @@ pub(crate) const STREAMED: u64 = 1;
 pub(crate) const PRUNE_PEER: NodeId = NodeId(u64::MAX - 1);
 /// Number of chunks that are kept for a receiver that has missed some. Going further back reads the state again.
 const KEPT_CHUNKS: usize = 16;
+/// Maximum number of snapshots that may pile up behind one that is kept.
+const SKIPPED_CLEANUPS_MAX: usize = 16;
 
 fn piece_bytes() -> usize {
     limit(1 << 20, 16 << 10)
@@ -44,6 +49,14 @@ pub struct SnapshotStreams {
     /// Locked while a snapshot is committed, and while older ones are deleted. A store can only delete all
     /// snapshots but one, which would include a snapshot that has arrived since that one was chosen.
     pub(crate) store_lock: Arc<Mutex<()>>,
+    /// The number of cleanups that have been skipped for a [`KeptSnapshots`].
+    kept: Arc<Mutex<Weak<AtomicUsize>>>,
+}
+
+/// Keeps the stored snapshots from being deleted while one of them is read.
+#[derive(Debug)]
+pub struct KeptSnapshots {
+    _skipped: Arc<AtomicUsize>,
 }
 
 struct Outgoing {
@@ -65,6 +78,18 @@ struct Cursor {
 impl SnapshotStreams {
     pub(crate) fn new(receiver: Option<Arc<dyn SnapshotReceiver>>) -> SnapshotStreams {
         SnapshotStreams { receiver, ..SnapshotStreams::default() }
+    }
+
+    /// Keeps the stored snapshots until the result is dropped, or too many have been taken.
+    pub fn keep_stored(&self) -> KeptSnapshots {
+        let skipped = Arc::default();
+        *self.kept.lock() = Arc::downgrade(&skipped);
+        KeptSnapshots { _skipped: skipped }
+    }
+
+    /// Returns whether a cleanup has to be skipped, and counts it.
+    pub(crate) fn skip_cleanup(&self) -> bool {
+        self.kept.lock().upgrade().is_some_and(|skipped| skipped.fetch_add(1, Ordering::Relaxed) < SKIPPED_CLEANUPS_MAX)
     }
 
     /// Returns the receiver if it takes this snapshot.

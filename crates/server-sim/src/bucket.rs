@@ -37,7 +37,7 @@ pub(crate) enum StoreFault {
     /// A request fails, and takes effect later.
     LateRequest,
     StaleListing,
-    /// A snapshot's part is stored incompletely.
+    /// A snapshot's part is truncated after its first read.
     Damage,
     /// Requests fail for a while, as with `503 SlowDown`.
     Throttling,
@@ -64,6 +64,8 @@ struct Contents {
     /// Every change with its time, in order.
     changes: Vec<(Duration, Change)>,
     late: Vec<(Duration, Change)>,
+    /// The intact content of damaged objects that have not been read yet.
+    unread: BTreeMap<String, Vec<u8>>,
     down_until: Duration,
     throttled_until: Duration,
     faults: Option<Faults>,
@@ -148,9 +150,11 @@ impl Bucket {
         copy
     }
 
-    /// Returns the number of deletions so far.
+    /// Returns the number of deletions so far, except those of probes.
     pub(crate) fn deletions(&self) -> usize {
-        self.with(|contents| contents.changes.iter().filter(|(_, (_, content))| content.is_none()).count())
+        self.with(|contents| {
+            contents.changes.iter().filter(|(_, (name, it))| it.is_none() && !name.contains("/probe-")).count()
+        })
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Contents) -> T) -> T {
@@ -194,6 +198,8 @@ impl ObjectStore for Bucket {
             // Damage to an object that was intact could break any promise.
             let is_new = contents.changes.iter().chain(&contents.late).all(|(_, (changed, _))| changed != name);
             let is_damaged = is_new && name.ends_with(".part") && contents.draw(StoreFault::Damage).is_some();
+            contents.unread.remove(name);
+            contents.unread.extend(is_damaged.then(|| (name.to_owned(), content.to_vec())));
             let content = if is_damaged { &content[..content.len() / 2] } else { content };
             contents.change((name.to_owned(), Some(Bytes::copy_from_slice(content))))
         })
@@ -203,6 +209,9 @@ impl ObjectStore for Bucket {
         self.request(|contents| {
             if contents.draw(StoreFault::Cold).is_some() {
                 return Err(io::Error::other(ColdObject));
+            }
+            if let Some(intact) = contents.unread.remove(name) {
+                return Ok(intact);
             }
             let last = contents.changes.iter().rfind(|(_, (changed, _))| changed == name);
             Ok(last.and_then(|(_, (_, content))| content.as_deref()).ok_or(ErrorKind::NotFound)?.to_vec())

@@ -82,6 +82,9 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         archive::PRUNED_WITHIN_WINDOW => runs(Name::Archive),
         archive::UNREAD_SNAPSHOT_TRUSTED => shape.damages_archive(),
         archive::RESTORE_OVERSHOOTS => runs(Name::Archive) && shape.has_exact_clocks(),
+        archive::GAP_STARTS_TIMELINE => runs(Name::Archive) && shape.log_entries_max <= 50 && !shape.may_be_full(),
+        replica::DATE_NOT_REFRESHED => runs(Name::Archive) && shape.has_mostly_right_clocks(),
+        replica::DATED_BY_OWN_CLOCK => runs(Name::Archive) && shape.wrong_clock.is_some(),
         _ => true,
     }
 }

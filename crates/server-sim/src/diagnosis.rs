@@ -44,7 +44,7 @@ enum Partial {
 
 use Partial::*;
 
-fn problems(clients: &Clients, host: Host) -> Result<ProblemList> {
+pub(crate) fn problems(clients: &Clients, host: Host) -> Result<ProblemList> {
     let endpoint = grpc_address(host).to_string();
     Ok(clients.block_on(clients.native(ADMIN, Some(host)).problems(&endpoint))?)
 }
@@ -66,16 +66,17 @@ fn is_explained(shape: &Shape, kind: &str) -> bool {
     .any(|(explained, applies)| applies && explained.as_str() == kind)
 }
 
-/// Returns whether a problem is about a second timeline, which stays until an operator deletes it. The `archive`
-/// workload checks whether there may be one.
-fn is_rival(problem: &Problem) -> bool {
-    problem.kind == ProblemKind::Archive.as_str() && problem.cause.contains("another recent timeline")
+/// Returns whether a problem is about writes that have no date, because the clocks disagree.
+fn is_undated(shape: &Shape, problem: &Problem) -> bool {
+    !shape.has_mostly_right_clocks() && problem.cause.contains("the voters' clocks disagree")
 }
 
 fn check_healthy(clients: &Clients, host: Host) -> Result<()> {
     let list = problems(clients, host)?;
-    let is_healthy =
-        list.problems.iter().all(|problem| is_explained(&clients.shape, &problem.kind) || is_rival(problem));
+    let is_healthy = list
+        .problems
+        .iter()
+        .all(|problem| is_explained(&clients.shape, &problem.kind) || is_undated(&clients.shape, problem));
     ensure!(is_healthy && list.failures_tolerated == u32::from(clients.shape.nodes - 1) / 2, "n{host}: {list:?}");
     Ok(())
 }

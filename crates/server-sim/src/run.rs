@@ -158,6 +158,9 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
     if shape.workloads.contains(&Name::Restores) {
         restores::restore(&mut cluster, &clients)?;
         supervised(&mut cluster, || check_replicas(&clients));
+        if shape.has_archive() {
+            supervised(&mut cluster, || workloads::archive::check_restored(&clients));
+        }
     }
     trace::finish(0)
 }

@@ -15,7 +15,8 @@ pub(crate) const COUNT: &str = "count ";
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 /// Log messages that are counted, because a report should show how often nodes reach them.
-const COUNTED: [&str; 4] = ["became leader", "compacted the log", "installed a snapshot", "deleting the old state"];
+const COUNTED: [&str; 5] =
+    ["without a date", "became leader", "compacted the log", "installed a snapshot", "deleting the old state"];
 
 thread_local! {
     /// The workload that this thread runs.

@@ -76,7 +76,7 @@ backup:
 archive:
   # s3://BUCKET/FOLDER. Setting it enables continuous backup.
   url: ""
-  # How far into the past a restore must be able to reach.
+  # How far into the past a restore must be able to reach. After changing this or the URL, run `coracle archive enable`.
   keep: 7d
   # Secret whose key archive.key comes from `coracle archive keygen`. Default: NAME-archive.
   keySecret: ""

@@ -12,6 +12,8 @@ coracle::storage::internal::simulator::declare_probes! {
     PRUNED_WITHIN_WINDOW: Bug;
     /// A leader deletes the objects before a snapshot that it has not read back.
     UNREAD_SNAPSHOT_TRUSTED: Bug;
+    /// A leader that lacks the next entries starts another timeline.
+    GAP_STARTS_TIMELINE: Bug;
     /// A restore to a time includes the writes up to the next note.
     RESTORE_OVERSHOOTS: Bug;
 }

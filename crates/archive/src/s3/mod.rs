@@ -85,6 +85,16 @@ impl ObjectStore for S3 {
         self.run(async move { bucket.get(&path).await?.bytes().await.map(Vec::from) })
     }
 
+    fn size(&self, name: &str) -> io::Result<u64> {
+        let bucket = self.bucket.clone();
+        let path = self.path(name);
+        self.run(async move { bucket.head(&path).await.map(|object| object.size) })
+    }
+
+    fn place(&self) -> String {
+        self.place.clone()
+    }
+
     fn list(&self, folder: &str) -> io::Result<Vec<StoredObject>> {
         self.list_folder(folder)
     }

@@ -13,8 +13,7 @@ async fn cloned(archive: &Archive) -> [Arc<dyn Store>; 2] {
     let original = memory_store();
     let node = single(&original).archive(archive.clone()).build().await.unwrap();
     count(&node, 5).await;
-    // The cluster is idle once the replies have expired.
-    sleep(HOUR + MINUTE).await;
+    sleep(MINUTE).await;
     node.shutdown().await;
 
     let clone = memory_store();
@@ -60,7 +59,14 @@ async fn c40_clone_with_another_history_starts_its_own_timeline() {
         sleep(2 * HOUR).await;
         assert_eq!(latest_counts(&archive), [8, 1005 + 100 * writes]);
         assert!(matches!(replayed_count(archive.replay(Until::Latest)), Err(ArchiveError::Ambiguous { .. })));
-        assert!([original, clone].iter().all(|node| warnings(node).contains("another recent timeline")));
+        assert!([&original, &clone].iter().all(|node| warnings(node).contains("another recent timeline")));
+
+        clone.shutdown().await;
+        let mut ids = archive.timelines().unwrap().into_iter().map(|timeline| timeline.id);
+        let id = ids.find(|id| replayed_count(archive.replay(Until::Latest).timeline(*id)).unwrap() > 1000).unwrap();
+        archive.delete_timeline(id).unwrap();
+        sleep(2 * HOUR).await;
+        assert_eq!((replayed_count(archive.replay(Until::Latest)).unwrap(), &*warnings(&original)), (8, ""));
     }
 }
 
@@ -88,16 +94,17 @@ async fn c40_clone_that_continues_an_idle_cluster_does_not_prune_it() {
     let archive = bucket.archive();
     let [original, clone] = cloned(&archive).await;
     let first = bucket.names("");
-    let _original = run(&original, &archive).await;
-    sleep(2 * MINUTE).await;
-    let clone = run(&clone, &bucket.archive().keep(HOUR)).await;
-    for _ in 0..2 {
+    for _ in 0..3 {
+        let original = run(&original, &archive).await;
+        sleep(2 * MINUTE).await;
+        let clone = run(&clone, &bucket.archive().keep(HOUR)).await;
+        clone.enable_archive().await.unwrap();
         count(&clone, 1).await;
-        sleep(DAY + HOUR).await;
+        sleep(2 * HOUR).await;
+        assert!(warnings(&clone).contains("nothing is pruned"));
+        tokio::join!(original.shutdown(), clone.shutdown());
+        sleep(DAY).await;
     }
-    count(&clone, 1).await;
-    sleep(2 * HOUR).await;
     assert_eq!(latest_counts(&archive), [5, 8]);
-    assert!(warnings(&clone).contains("nothing is pruned"));
     assert!(first.iter().all(|name| bucket.get(name).is_ok()));
 }

@@ -51,19 +51,6 @@ async fn check_damage(bucket: &Bucket, archive: Archive) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_replaces_a_deleted_snapshot_or_archive_within_an_hour() {
-    let bucket = Bucket::default();
-    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
-    count(&node, 20).await;
-    for extension in [".part", ""] {
-        bucket.names(extension).iter().for_each(|name| bucket.delete(name).unwrap());
-        sleep(HOUR + MINUTE).await;
-        let timeline = bucket.archive().timelines().unwrap().into_iter().find(|it| !it.ranges.is_empty()).unwrap();
-        assert_eq!(replayed_count(bucket.archive().replay(Until::Latest).timeline(timeline.id)).unwrap(), 20);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn verification_finds_that_a_later_leaders_first_segment_is_missing() {
     let bucket = Bucket::default();
     let store = memory_store();

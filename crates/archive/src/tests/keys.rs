@@ -67,7 +67,6 @@ async fn rotation_continues_the_timeline_and_retires_the_old_key_with_the_next_s
     assert!(warnings(&stale).contains("wrong archive key"), "{}", warnings(&stale));
     stale.shutdown().await;
     let node = single(&store).archive(both.clone()).build().await.unwrap();
-    sleep(25 * HOUR).await;
     count(&node, 1).await;
     sleep(MINUTE).await;
 

@@ -1,10 +1,13 @@
 //! Whole clusters that archive to memory, on tokio's paused clock.
 
+mod checks;
 mod choice;
 mod clocks;
 mod clones;
 mod damage;
+mod handover;
 mod keys;
+mod record;
 mod restores;
 mod retention;
 mod stores;
@@ -14,7 +17,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Read},
     sync::{Arc, LazyLock},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use age::{pq, secrecy::ExposeSecret};
@@ -25,18 +28,18 @@ use coracle::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::{Archive, ArchiveError, ColdObject, ObjectStore, Replay, StoredObject, Until};
+use crate::{Archive, ArchiveError, ColdObject, ObjectStore, Parent, Replay, StoredObject, Until};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A wall clock that follows tokio's.
+/// A wall clock that follows tokio's, as the nodes' does.
 fn now() -> SystemTime {
-    static START: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
-    let start = Instant::from_std(*START);
+    static START: LazyLock<(std::time::Instant, SystemTime)> =
+        LazyLock::new(|| (std::time::Instant::now(), SystemTime::now()));
     // Another test may have set the start after this one's clock was paused.
-    UNIX_EPOCH + 500_000 * HOUR + (Instant::now() + HOUR).duration_since(start)
+    START.1 - HOUR + (Instant::now() + HOUR).duration_since(Instant::from_std(START.0))
 }
 
 #[derive(Clone, Debug, Default)]
@@ -46,6 +49,10 @@ struct Bucket(Arc<Mutex<Contents>>);
 struct Contents {
     objects: BTreeMap<String, (Vec<u8>, SystemTime)>,
     is_down: bool,
+    is_read_only: bool,
+    /// The extension of objects that cannot be uploaded.
+    refused: Option<&'static str>,
+    uploads: usize,
     /// Errors for the next requests, last first.
     failures: Vec<io::ErrorKind>,
     cold: BTreeSet<String>,
@@ -90,6 +97,11 @@ impl Bucket {
 
 impl ObjectStore for Bucket {
     fn put(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let Contents { is_read_only, refused, .. } = *self.0.lock();
+        if is_read_only || refused.is_some_and(|extension| name.ends_with(extension)) {
+            return Err(io::Error::other("the bucket is read-only"));
+        }
+        self.0.lock().uploads += 1;
         let stored = self.reach(|contents| drop(contents.objects.insert(name.to_owned(), (content.to_vec(), now()))));
         stored.inspect_err(|_| drop(self.0.lock().delayed.insert(name.to_owned(), content.to_vec())))
     }
@@ -182,4 +194,10 @@ fn expect_restorable(archive: &Archive, (time, count): (SystemTime, i64)) {
 fn warnings(node: &Node) -> String {
     let problems = node.last_diagnosis().problems.into_iter().filter(|problem| problem.kind == ProblemKind::Archive);
     Vec::from_iter(problems.map(|problem| problem.cause)).join("; ")
+}
+
+/// Like [`warnings`], after asking the other members.
+async fn diagnosed(node: &Node) -> String {
+    node.diagnose().await;
+    warnings(node)
 }

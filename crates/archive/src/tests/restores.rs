@@ -65,7 +65,7 @@ async fn restore_undoes_a_clear_and_rejects_targets_outside_the_archive() {
     for point in [range.start(), range.end()] {
         archive.replay(Until::Time(point.time.unwrap())).key_values().unwrap();
     }
-    for target in [Until::Time(before), Until::Time(now()), Until::Index(range.end().index.next())] {
+    for target in [Until::Time(before), Until::Time(now() + SECOND), Until::Index(range.end().index.next())] {
         let error = archive.replay(target).key_values().unwrap_err().to_string();
         assert!(error.ends_with(&format!("covers {} to {}", range.start(), range.end())), "{error}");
     }
@@ -113,27 +113,23 @@ async fn c40_follower_keeps_the_times_of_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c40_time_is_refused_if_a_restart_has_lost_it_but_not_after_a_clock_jump() {
+async fn c40_times_survive_a_restart_of_all_nodes_and_cover_idle_periods() {
     let bucket = Bucket::default();
     let store = memory_store();
-    let clocks: [fn() -> SystemTime; 4] = [now, now, || now() + 1000 * HOUR, now];
-    let mut record = Vec::new();
-    let mut idle = Vec::new();
-    for (boot, clock) in clocks.into_iter().enumerate() {
-        let node = single(&store).archive(Archive { clock, ..bucket.archive() }).build().await.unwrap();
-        sleep(MINUTE).await;
-        bucket.set_down(boot == 0);
-        record.push(count(&node, 30).await[25]);
-        sleep(MINUTE).await;
-        idle.push((now(), record[boot].1 + 4));
-        node.shutdown().await;
-        bucket.set_down(false);
+    let node = single(&store).archive(bucket.archive()).build().await.unwrap();
+    sleep(MINUTE).await;
+    bucket.set_down(true);
+    let record = count(&node, 30).await;
+    node.shutdown().await;
+    sleep(HOUR).await;
+    let down = now();
+    sleep(HOUR).await;
+    bucket.set_down(false);
+    let _node = single(&store).archive(bucket.archive()).build().await.unwrap();
+    sleep(HOUR).await;
+    for state in [record[5], record[25], (down, 30), (now() - 80 * SECOND, 30)] {
+        expect_restorable(&bucket.archive(), state);
     }
-    expect_restorable(&bucket.archive(), record[1]);
-    expect_restorable(&bucket.archive(), idle[1]);
-    expect_restorable(&bucket.archive(), record[3]);
-    let refused = replayed_count(bucket.archive().replay(Until::Time(record[0].0)));
-    assert!(matches!(refused, Err(ArchiveError::UnknownTime { .. })), "{refused:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,16 +151,21 @@ async fn c40_late_upload_from_a_former_leader_starts_no_timeline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_cluster_uploads_nothing_and_does_not_keep_its_node_running() {
+async fn idle_cluster_uploads_less_than_one_object_a_minute() {
     let bucket = Bucket::default();
-    let node = single(&memory_store()).archive(bucket.archive()).build().await.unwrap();
-    count(&node, 1).await;
-    // One more entry drops the reply.
-    sleep(HOUR + 2 * MINUTE).await;
-    let names = bucket.names("");
-    sleep(2 * HOUR).await;
-    assert_eq!(bucket.names(""), names);
-    assert_eq!(node.archive_status().unwrap().restorable, Some(node.applied_index()));
+    let cluster = start(5, bucket.archive()).await;
+    cluster.node(0).db().put_with("key", "value", 2 * HOUR).await.unwrap();
+    sleep(MINUTE).await;
+    let before = bucket.0.lock().uploads;
+    sleep(HOUR).await;
+    let uploads = bucket.0.lock().uploads - before;
+    assert!((40..=60).contains(&uploads), "{uploads}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn archive_does_not_keep_its_node_running() {
+    let node = single(&memory_store()).archive(Bucket::default().archive()).build().await.unwrap();
+    count(&node, 15).await;
     let weak = node.downgrade();
     drop(node);
     sleep(2 * SECOND).await;

@@ -3,39 +3,37 @@
 use super::*;
 use crate::DAY;
 
-/// Writes a few times a day. Returns a state from each of those times.
-async fn count_for_days(node: &Node, days: usize) -> Vec<(SystemTime, i64)> {
-    let mut record = Vec::new();
-    for _ in 0..2 * days {
-        record.push(count(node, 3).await[1]);
-        sleep(DAY / 2).await;
-    }
-    record
-}
-
 #[tokio::test(start_paused = true)]
 async fn c40_pruning_keeps_the_window_and_never_relies_on_a_damaged_snapshot() {
     let bucket = Bucket::default();
-    let archive = bucket.archive().keep(DAY + HOUR);
-    let node = single(&memory_store()).archive(archive.clone()).build().await.unwrap();
-    sleep(MINUTE).await;
-    let first = count(&node, 3).await[1];
-    let mut record = count_for_days(&node, 1).await;
-    record.push(count(&node, 3).await[1]);
-    sleep(MINUTE).await;
-    let parts = bucket.names(".part");
-    let [_, second] = &parts[..] else { panic!("{parts:?}") };
+    let archive = bucket.archive().keep(DAY + 2 * HOUR);
+    let store = memory_store();
+    let mut record = Vec::new();
+    let node = loop {
+        let node = single(&store).archive(archive.clone()).build().await.unwrap();
+        sleep(MINUTE).await;
+        record.push(count(&node, 3).await[1]);
+        if record.len() == 3 {
+            break node;
+        }
+        node.shutdown().await;
+        sleep(DAY).await;
+    };
+    let mut parts = bucket.names(".part");
+    parts.sort_by_key(|name| bucket.0.lock().objects[name].1);
+    let [_, second, _] = &parts[..] else { panic!("{parts:?}") };
     let intact = bucket.get(second).unwrap();
     bucket.put(second, b"damaged").unwrap();
-    record.extend(count_for_days(&node, 2).await);
-    expect_restorable(&archive, first);
-    // This falls back to the first snapshot.
-    expect_restorable(&archive, record[4]);
+    sleep(4 * HOUR).await;
+    // The second time falls back to the first snapshot.
+    record.iter().for_each(|state| expect_restorable(&archive, *state));
 
     bucket.put(second, &intact).unwrap();
     sleep(2 * HOUR).await;
-    assert!(matches!(replayed_count(archive.replay(Until::Time(first.0))), Err(ArchiveError::Unreachable { .. })));
-    record[4..].iter().for_each(|state| expect_restorable(&archive, *state));
+    let pruned = replayed_count(archive.replay(Until::Time(record[0].0)));
+    assert!(matches!(pruned, Err(ArchiveError::Unreachable { .. })), "{pruned:?}");
+    record[1..].iter().for_each(|state| expect_restorable(&archive, *state));
+    node.shutdown().await;
     assert!(bucket.names(".base").len() >= 2);
     assert!(bucket.0.lock().batches.iter().any(|size| *size > 1));
     archive.verify(&std::env::temp_dir()).unwrap();

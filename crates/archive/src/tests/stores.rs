@@ -18,7 +18,7 @@ async fn reader_retries_only_temporary_errors_and_the_writer_reports_them() {
 
     bucket.0.lock().failures = vec![ErrorKind::TimedOut, ErrorKind::ResourceBusy];
     assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 30);
-    let segment = archive.list("").unwrap()[0].name;
+    let segment = archive.list("").unwrap().objects[0].name;
     bucket.0.lock().failures = vec![ErrorKind::ConnectionRefused];
     archive.get(&segment).unwrap();
     for kind in [ErrorKind::PermissionDenied, ErrorKind::ConnectionRefused] {

@@ -94,6 +94,15 @@ async fn typed_state_is_restored_with_its_store_even_if_one_of_them_was_idle() {
     }
     targets[3].0 = Until::Latest;
     sleep(11 * SECOND).await;
+    count(&node, 25).await;
+    // The typed state might have later writes, until its next upload proves otherwise.
+    let refused =
+        bucket.archive().replay(Until::Time(now() - 15 * SECOND)).state_machine(Typed::new(Counter::default()));
+    assert!(matches!(refused, Err(ArchiveError::Unreachable { .. })), "{refused:?}");
+    let uploads = bucket.0.lock().uploads;
+    sleep(10 * MINUTE).await;
+    assert!(bucket.0.lock().uploads - uploads <= 10);
+    targets[3].2 = 27;
 
     for (target, typed, keys) in targets {
         let backup = bucket.archive().replay(target).state_machine(Typed::new(Counter::default())).unwrap();
@@ -104,7 +113,7 @@ async fn typed_state_is_restored_with_its_store_even_if_one_of_them_was_idle() {
     let refused = bucket.archive().replay(Until::Latest).key_values();
     assert!(matches!(refused, Err(ArchiveError::WrongMachine { .. })), "{refused:?}");
     let store = bucket.archive().timelines().unwrap().into_iter().find(|timeline| timeline.is_store).unwrap();
-    assert_eq!(replayed_count(bucket.archive().replay(Until::Latest).timeline(store.id)).unwrap(), 2);
+    assert_eq!(replayed_count(bucket.archive().replay(Until::Latest).timeline(store.id)).unwrap(), 27);
 
     bucket.0.lock().objects.retain(|name, _| !name.contains("-store/"));
     let refused = bucket.archive().replay(Until::Latest).state_machine(Typed::new(Counter::default()));
@@ -162,14 +171,27 @@ async fn external_state_is_restored() {
     let builder = |store| Node::builder().address("/memory/1").network(&MemoryNetwork::new()).store(store);
     let node = builder(memory_store()).state_machine(external().await).archive(bucket.archive()).build().await.unwrap();
     for amount in [1, 2] {
+        let index = Some(node.applied_index().next());
         node.typed::<TypedExternal<Counter>>().unwrap().propose(amount).await.unwrap();
-        let index = Some(node.catch_up().await.unwrap());
         until("the command is archived", || node.archive_status().and_then(|it| it.restorable) >= index).await;
     }
+    node.shutdown().await;
 
     let machine = external().await;
     let restore = move || restored_store(bucket.archive().replay(Until::Latest).state_machine(machine).unwrap());
     let store = tokio::task::spawn_blocking(restore).await.unwrap();
     let restored = builder(store).state_machine(external().await).build().await.unwrap();
     assert_eq!(restored.typed::<TypedExternal<Counter>>().unwrap().query(()).await, Ok(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c40_idle_typed_state_is_restored_with_its_busy_store_up_to_a_shutdown() {
+    let archive = Bucket::default().archive();
+    let node = combined(single(&memory_store())).archive(archive.clone()).build().await.unwrap();
+    node.typed::<Counter>().unwrap().propose(1).await.unwrap();
+    let (time, keys) = count(&node, 40).await[37];
+    node.shutdown().await;
+    let backup = archive.replay(Until::Time(time)).state_machine(Typed::new(Counter::default())).unwrap();
+    let restored = combined(single(&restored_store(backup))).build().await.unwrap();
+    assert_eq!(restored.db().increment("count", 0).await.unwrap(), keys);
 }

@@ -1,38 +1,35 @@
-//! The task that archives one group (C40). Every member takes time notes and keeps its recent log; the leader uploads.
+//! The task that archives one group (C40). Every member proves that it could; the leader uploads.
 
+mod access;
 mod base;
+mod checks;
+mod dates;
+mod leader;
 mod log;
-mod notes;
-mod progress;
 mod resume;
 mod retention;
+mod state;
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use coracle::{
     BackupError, RequestError, SubscriptionError,
-    core::{Role, Status, Term},
-    internal::{ArchivedGroup, Archiver, GroupNode},
+    core::{Role, Status},
+    internal::{ArchiveAccess, ArchiveRecord, ArchivedGroup, Archiver},
+    storage::StorageError,
 };
-use futures_util::{FutureExt, future::BoxFuture};
-use parking_lot::Mutex;
-use tokio::{task::spawn_blocking, time::sleep};
+use futures_util::future::{BoxFuture, join};
+use tokio::{task::spawn_blocking, time::timeout};
 
-use self::{
-    notes::Notes,
-    progress::{Progress, Task},
-};
-use crate::{Archive, ArchiveError, catalog::Listed, name::Group, points::to_millis};
+use self::leader::Leader;
+#[cfg(feature = "fuzzing")]
+pub(crate) use self::state::Position;
+use crate::{Archive, ArchiveError, DEFAULT_WINDOW, name::Group};
 
-/// Interval between time notes, and between checks for work.
+/// Interval between checks for work.
 const TICK: Duration = Duration::from_secs(1);
-/// Time for which a follower keeps its log, because it may have to continue for the leader.
-const HANDOVER: Duration = Duration::from_secs(60);
-/// Time after its start at which a follower tries its keys. A new cluster's leader has uploaded something by then.
-const ACCESS_CHECK_DELAY: Duration = Duration::from_secs(30);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
-/// A snapshot that fails may cost as much as one that succeeds.
-const SNAPSHOT_RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// Time for which a former leader goes on while it knows no successor, because all members may be stopping.
+const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The reason why a step is retried.
 #[derive(Debug, thiserror::Error)]
@@ -41,14 +38,18 @@ enum Failure {
     Archive(#[from] ArchiveError),
     #[error("cannot read the log: {0}")]
     Log(#[from] SubscriptionError),
-    #[error("cannot reach a quorum: {0}")]
-    Quorum(RequestError),
     #[error("cannot take a snapshot: {0}")]
-    Snapshot(RequestError),
+    Snapshot(#[from] RequestError),
+    #[error("cannot read the state: {0}")]
+    State(#[from] StorageError),
     #[error("cannot read the snapshot: {0}")]
     Reading(#[from] BackupError),
     #[error("this node's state differs from the other replicas, so it uploads no snapshot")]
     Suspect,
+    #[error("wrong archive key: the cluster uses {cluster}, but this node has {own}")]
+    WrongKey { cluster: String, own: String },
+    #[error("{0} lacks the cluster's objects, so it is empty, not mounted or not shared")]
+    OtherPlace(String),
     #[error("cannot get random numbers: {0}")]
     Random(#[from] getrandom::Error),
     #[error("the node has stopped")]
@@ -56,16 +57,16 @@ enum Failure {
 }
 
 impl Archiver for Archive {
+    fn keep(&self) -> Option<Duration> {
+        self.window
+    }
+
     fn run(&self, group: ArchivedGroup) -> BoxFuture<'static, ()> {
         // The writer has its own retries, and reports each failure at once.
         let archive = Archive { retry_timeout: Duration::ZERO, ..self.clone() };
-        let writer = Writer { archive, group, notes: Mutex::default() };
+        let writer = Writer { archive, group };
         Box::pin(async move {
-            tokio::select! {
-                biased;
-                () = writer.run() => {}
-                () = writer.check_access().then(|()| pending()) => {}
-            }
+            join(writer.lead(), writer.keep_proving_access()).await;
         })
     }
 }
@@ -73,71 +74,71 @@ impl Archiver for Archive {
 struct Writer {
     archive: Archive,
     group: ArchivedGroup,
-    notes: Mutex<Notes>,
 }
 
 impl Writer {
-    async fn run(&self) {
-        while let Some(status) = self.take_note() {
-            if status.role == Role::Leader {
-                let leader = Leader { writer: self, progress: Mutex::new(Progress::new()) };
-                tokio::select! {
-                    biased;
-                    () = leader.report_during(status.term) => {}
-                    () = leader.upload() => {}
-                }
-                self.group.report(None);
+    /// Uploads whenever this node leads, and archiving is not turned off.
+    async fn lead(&self) -> Option<()> {
+        let handle = &self.group.handle;
+        loop {
+            let elected = handle.wait_for(|status| status.role == Role::Leader).await?;
+            let requests = handle.upload_requests();
+            // From then on, the log and the record have everything that earlier leaders have committed.
+            let is_over = |status: &Status| status.role != Role::Leader || status.term != elected.term;
+            let status = handle.wait_for(|it| is_over(it) || it.applied_index >= elected.last_index).await?;
+            if is_over(&status) {
                 continue;
             }
-            // The next leader compares the archive's last entry with its own.
-            if let Some(index) = self.notes.lock().index_at(HANDOVER) {
-                self.group.hold.keep_after(index.prev());
+            let record = self.record();
+            let mut records = handle.record();
+            let changed = async {
+                drop(records.wait_for(|bytes| ArchiveRecord::read(bytes).edition != record.edition).await);
+            };
+            if record.is_off {
+                drop(requests);
+                changed.await;
+                continue;
             }
-            self.notes.lock().forget(status.base_index);
-            sleep(TICK).await;
+            let replaced = async {
+                handle.wait_for(is_over).await;
+                let _ = timeout(LEADERLESS_TIME_MAX, handle.wait_for(|it| it.leader.is_some() && is_over(it))).await;
+                // A successor may be stopping too.
+                if !handle.is_running() {
+                    handle.stopped().await;
+                }
+            };
+            let leader = Leader::new(self, &record);
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = replaced => {}
+                () = leader.run(requests) => {}
+            }
+            self.group.health.set_leading(None);
         }
     }
 
-    /// Notes the applied index, and returns the node's status. Returns `None` once the node has stopped.
-    fn take_note(&self) -> Option<Arc<Status>> {
-        let node = self.node().ok()?;
-        // Reading the index first keeps a note from claiming an entry that was applied after its time.
-        let index = node.applied_index();
-        let status = node.raft_status();
-        self.notes.lock().add(index, to_millis((self.archive.clock)()), &status);
-        Some(status)
+    /// Returns the committed record.
+    fn record(&self) -> ArchiveRecord {
+        ArchiveRecord::read(&self.group.handle.record().borrow())
     }
 
-    fn folder(&self) -> Result<Group, Failure> {
-        let main = self.group.main.upgrade().ok_or(Failure::Stopped)?;
-        let number = self.node()?.status().group.0;
-        let is_store = number != main.status().group.0;
-        Ok(Group { cluster: main.raft_status().membership.cluster, number, is_store })
+    fn folder(&self) -> Group {
+        let ArchivedGroup { handle, main, .. } = &self.group;
+        let number = handle.group().0;
+        Group { cluster: main.status().membership.cluster, number, is_store: number != main.group().0 }
     }
 
-    /// Lists the group's objects, and fails if this node could not continue them with its keys.
-    async fn list_with_fitting_keys(&self, group: Group) -> Result<Vec<Listed>, Failure> {
-        let list = move |archive: &Archive| {
-            let objects = archive.list(&group.to_string())?;
-            archive.check_keys_for_writing(&objects).map(|()| objects)
-        };
-        self.blocking(list).await
+    fn is_hibernating(&self) -> bool {
+        self.group.node.upgrade().is_some_and(|node| node.is_hibernating())
     }
 
-    /// Warns once if a follower could not take over, which would otherwise show only after an election.
-    async fn check_access(&self) {
-        sleep(ACCESS_CHECK_DELAY).await;
-        if self.node().is_ok_and(|node| node.raft_status().role != Role::Leader)
-            && let Ok(group) = self.folder()
-            && let Err(error) = self.list_with_fitting_keys(group).await
-        {
-            tracing::warn!(%error, "this node cannot read the archive, so archiving would stop if it became the leader");
-        }
-    }
-
-    /// Returns the node, which must not be kept for long: its last handle's drop shuts it down.
-    fn node(&self) -> Result<GroupNode, Failure> {
-        self.group.node.upgrade().filter(GroupNode::is_running).ok_or(Failure::Stopped)
+    /// Returns the longest retention window in the members' options. One without that option accepts the record's.
+    async fn longest_window(&self) -> Duration {
+        let reports = self.group.health.ask_members(&self.group.handle).await;
+        let others = reports.iter().filter(|(_, report)| report.access != ArchiveAccess::NotConfigured);
+        let usual = self.record().keep.unwrap_or(DEFAULT_WINDOW);
+        others.map(|(_, report)| report.keep.unwrap_or(usual)).fold(self.archive.window.unwrap_or(usual), Ord::max)
     }
 
     /// Runs a call to the archive on a thread that may block.
@@ -147,67 +148,6 @@ impl Writer {
     ) -> Result<T, Failure> {
         let archive = self.archive.clone();
         spawn_blocking(move || work(&archive)).await.map_err(|_| Failure::Stopped)?.map_err(Into::into)
-    }
-}
-
-/// The writer during one term as the leader.
-struct Leader<'a> {
-    writer: &'a Writer,
-    progress: Mutex<Progress>,
-}
-
-impl Leader<'_> {
-    /// Keeps the notes, the log hold and the node's status current until the term ends.
-    async fn report_during(&self, term: Term) {
-        let Writer { group, notes, .. } = self.writer;
-        while let Some(status) = self.writer.take_note().filter(|it| it.role == Role::Leader && it.term == term) {
-            {
-                let progress = self.progress.lock();
-                let mut notes = notes.lock();
-                if let Some(index) = progress.oldest_needed() {
-                    group.hold.keep_after(index.prev());
-                }
-                notes.forget(status.base_index.min(progress.restorable.unwrap_or_default()));
-                group.report(Some(progress.status(&notes)));
-            }
-            sleep(TICK).await;
-        }
-    }
-
-    /// Uploads for ever. An interrupted upload may still complete, which readers tolerate.
-    async fn upload(&self) {
-        let mut position = self.retry(Task::Log, || self.resume()).await;
-        loop {
-            let run = position.run;
-            self.progress.lock().start(position);
-            let after_gap = tokio::select! {
-                biased;
-                after_gap = self.upload_log(run) => Some(after_gap),
-                () = self.upload_bases(run) => None,
-                () = self.keep_pruning(run) => None,
-            };
-            position = match after_gap {
-                Some(position) => position,
-                None => self.retry(Task::Log, || self.resume()).await,
-            };
-        }
-    }
-
-    /// Repeats a step until it succeeds. The node's status shows the last failure in the meantime.
-    async fn retry<T, F: Future<Output = Result<T, Failure>>>(&self, task: Task, step: impl Fn() -> F) -> T {
-        let mut delay = TICK;
-        loop {
-            match step().await {
-                Ok(done) => {
-                    self.progress.lock().succeed(task);
-                    return done;
-                }
-                Err(failure) => self.progress.lock().fail(task, &failure),
-            }
-            sleep(delay).await;
-            let delay_max = if matches!(task, Task::Snapshot) { SNAPSHOT_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX };
-            delay = delay_max.min(2 * delay);
-        }
     }
 }
 

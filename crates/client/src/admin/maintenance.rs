@@ -104,6 +104,17 @@ impl Client {
         self.ask_as_admin(maintenance.set_log_level(request)).await.map(drop)
     }
 
+    /// Makes the cluster archive with its members' current options, or turns archiving off. Requires the admin role.
+    ///
+    /// # Errors
+    /// Fails before cluster format 22. Otherwise as for a write.
+    pub async fn set_archive(&self, is_enabled: bool) -> std::result::Result<(), ClusterError> {
+        let set = self.operate(RequestKind::Idempotent, Target::Leader, |node| async move {
+            node.maintenance().set_archive(pb::SetArchiveRequest { disable: !is_enabled }).await
+        });
+        set.await.map(drop)
+    }
+
     /// Awaits the response to an admin request from one node, which may have no leader.
     async fn ask_as_admin<T>(
         &self,

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::{kv::CombinedKv, reports::merge_comparisons};
 use crate::{
     BuildError, Node, TransportOptions,
-    archive::PreparedArchiver,
+    archive::{self, Archiver},
     machine::{Machine, MachineChanges},
     node::KvOptions,
     space::{Space, Volume},
@@ -146,7 +146,6 @@ pub(crate) struct PreparedStore {
     is_new_node: bool,
     /// The time that a successor has to become a voter, or `None` if this node replaces no member.
     replacement_timeout: Option<Duration>,
-    archiver: Option<PreparedArchiver>,
 }
 
 impl PreparedStore {
@@ -188,39 +187,29 @@ impl PreparedStore {
             replacement_timeout: main_start
                 .replace_wiped
                 .then(|| main_start.bootstrap_timeout.unwrap_or(Duration::MAX)),
-            archiver: None,
         }))
     }
 
-    /// Makes the store use the main group's archive.
-    pub(crate) fn archive_beside(&mut self, main: &PreparedArchiver) {
-        self.archiver = Some(main.beside(&mut self.start));
-    }
-
     /// Starts the group. Without data, that continues in the background until the cluster has a store for this node.
-    pub(crate) async fn start(self, main: &Node, options: KvOptions) -> Result<(), BuildError> {
-        let PreparedStore {
-            combined,
-            group,
-            machine,
-            start,
-            space,
-            has_data,
-            is_new_node,
-            replacement_timeout,
-            archiver,
-        } = self;
+    pub(crate) async fn start(
+        self,
+        main: &Node,
+        options: KvOptions,
+        archiver: Option<Arc<dyn Archiver>>,
+    ) -> Result<(), BuildError> {
+        let PreparedStore { combined, group, machine, mut start, space, has_data, is_new_node, replacement_timeout } =
+            self;
+        start.has_archive = archiver.is_some();
         let Machine { machine, changes, .. } = machine.on_node(main.id());
         let first_entry = Box::pin(creation::first_entry(main.downgrade(), combined.link.clone()));
         let starting = start_companion(main, group, start, machine, first_entry);
         let started = main.runtime().spawn({
+            let main_archive = coracle_node::internal::ArchiveHandle::of(main);
             let main = main.downgrade();
             let combined = combined.clone();
             async move {
                 let store = Node::new(starting.await?, changes, options, space, TransportOptions::default(), None);
-                if let Some(archiver) = archiver {
-                    archiver.start(&store, main.clone());
-                }
+                archive::start(&store, archiver.as_ref(), Some(main_archive));
                 tokio::spawn(follow::run(main, store.clone()));
                 combined.node.get_or_init(|| store);
                 Ok::<_, StartError>(())

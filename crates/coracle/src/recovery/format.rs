@@ -9,6 +9,8 @@
 //! needs no header either, and is the same as the output of `coracle backup`.
 //!
 //! Version 2 holds a typed state machine and the key-value store beside it, whose snapshot follows the empty frame.
+//!
+//! A state that was replayed from an archive is preceded by `magic "CRCLFROM"` and one frame with its [`Lineage`].
 
 use std::io::{self, BufReader, Cursor, Read};
 
@@ -20,15 +22,24 @@ use coracle_storage::{MachineId, MachineKind, StorageError};
 use serde::{Deserialize, Serialize};
 
 use super::{PIECE_BYTES, RecoveryError, START_REVISION_MAX};
+use crate::archive::Lineage;
 
 const MAGIC: [u8; 8] = *b"CRCLBKUP";
+const LINEAGE_MAGIC: [u8; 8] = *b"CRCLFROM";
 const VERSION: u8 = 1;
 const VERSION_WITH_STORE: u8 = 2;
 
 /// Returns whether `head` starts a backup with a header.
 #[doc(hidden)]
 pub fn is_library_backup(head: &[u8]) -> bool {
-    head.starts_with(&MAGIC)
+    head.starts_with(&MAGIC) || head.starts_with(&LINEAGE_MAGIC)
+}
+
+impl Wire for Lineage {}
+
+/// Returns the bytes that precede a backup from an archive.
+pub(super) fn encode_lineage(lineage: Lineage) -> Bytes {
+    [&LINEAGE_MAGIC[..], &Encoder::default().frame(&lineage.encode())].concat().into()
 }
 
 /// A verified backup's contents.
@@ -125,22 +136,28 @@ pub(super) struct Decoder<R> {
     pub(super) rest: io::Chain<Cursor<Vec<u8>>, R>,
     /// Whether a key-value snapshot follows the frames.
     pub(super) has_store: bool,
+    pub(super) lineage: Option<Lineage>,
     checksum: crc32fast::Hasher,
 }
 
 impl<R: Read> Decoder<R> {
     /// Reads the header. A plain key-value snapshot has none, and is left unread.
-    pub(super) fn open(mut from: R) -> Result<(Decoder<R>, Option<Header>), RecoveryError> {
-        let mut head = Vec::new();
-        from.by_ref().take(MAGIC.len() as u64).read_to_end(&mut head).map_err(read_error)?;
-        let has_header = is_library_backup(&head);
-        if !has_header && !LevelMachine::is_snapshot(&head) {
-            return Err(invalid(if head.is_empty() { "it is empty" } else { "it is not a Coracle backup" }));
+    pub(super) fn open(from: R) -> Result<(Decoder<R>, Option<Header>), RecoveryError> {
+        let rest = Cursor::default().chain(from);
+        let mut decoder = Decoder { rest, has_store: false, lineage: None, checksum: crc32fast::Hasher::new() };
+        let mut head = decoder.magic()?;
+        if head == LINEAGE_MAGIC {
+            let lineage = Lineage::decode(&decoder.frame()?).map_err(|_| invalid("its origin cannot be decoded"))?;
+            decoder.lineage = Some(lineage);
+            decoder.checksum.reset();
+            head = decoder.magic()?;
         }
-        let unread = Cursor::new(if has_header { Vec::new() } else { head });
-        let mut decoder = Decoder { rest: unread.chain(from), has_store: false, checksum: crc32fast::Hasher::new() };
-        if !has_header {
+        if LevelMachine::is_snapshot(&head) {
+            decoder.rest = Cursor::new(head).chain(decoder.rest.into_inner().1);
             return Ok((decoder, None));
+        }
+        if head != MAGIC {
+            return Err(invalid(if head.is_empty() { "it is empty" } else { "it is not a Coracle backup" }));
         }
         let [version] = decoder.take()?;
         decoder.has_store = version == VERSION_WITH_STORE;
@@ -173,6 +190,12 @@ impl<R: Read> Decoder<R> {
             0 => Ok(None),
             _ => Err(invalid("unexpected data follows its end")),
         }
+    }
+
+    fn magic(&mut self) -> Result<Vec<u8>, RecoveryError> {
+        let mut magic = Vec::new();
+        self.rest.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic).map_err(read_error)?;
+        Ok(magic)
     }
 
     fn frame(&mut self) -> Result<Vec<u8>, RecoveryError> {

@@ -33,6 +33,7 @@ use super::{
 };
 use crate::{
     StorageUrl, StoreOptions,
+    archive::ArchiveRecord,
     combined::store_group,
     incomplete_restore::{check_not_recovering, incomplete_restore, with_suffix},
     open_store_with,
@@ -263,6 +264,9 @@ fn fill_group(
         check_format(summary.format)?;
         (target.new_membership(summary.format)?, Index(summary.revision.0), start, Some(summary))
     };
+
+    let record = decoder.lineage.map(|parent| ArchiveRecord { parent: Some(parent), ..ArchiveRecord::default() });
+    let membership = membership.with_archive_record(&record.map(|record| record.to_bytes()).unwrap_or_default());
 
     let _stopped = if decoder.has_store { reserve(target, group_id(store_group(group).0)?)? } else { None };
     let beside = decoder.has_store.then(|| CopiedStore::read(target, store_group(group), &mut decoder.rest));

@@ -9,10 +9,13 @@ use coracle_typed::{internal::Link, wire::Command};
 
 use super::{
     PIECE_BYTES, RecoveryError, check_format,
-    format::{Encoder, Header, Origin},
+    format::{Encoder, Header, Origin, encode_lineage},
     stopped_node::BackupReader,
 };
-use crate::combined::is_created;
+use crate::{
+    archive::{ARCHIVE_RECORD_FORMAT, Lineage},
+    combined::is_created,
+};
 
 /// The state machine and the log position that a snapshot was taken from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,11 +80,21 @@ impl StagedState {
     }
 
     /// Returns the state in the format of [`Node::backup`](crate::Node::backup), followed by `store`. Both states must
-    /// outlive the result.
+    /// outlive the result. A cluster that is restored from it records `timeline` as its parent, if its format can.
     ///
     /// # Errors
     /// Fails if a state machine cannot take a snapshot.
-    pub fn backup(&mut self, store: Option<&mut StagedState>) -> Result<Box<dyn Read + Send>, RecoveryError> {
+    pub fn backup(
+        &mut self,
+        store: Option<&mut StagedState>,
+        timeline: u64,
+    ) -> Result<Box<dyn Read + Send>, RecoveryError> {
+        let lineage = Lineage { timeline, index: self.position.index };
+        let lineage = (self.position.format >= ARCHIVE_RECORD_FORMAT).then(|| encode_lineage(lineage));
+        Ok(Box::new(lineage.unwrap_or_default().reader().chain(self.encode(store)?)))
+    }
+
+    fn encode(&mut self, store: Option<&mut StagedState>) -> Result<Box<dyn Read + Send>, RecoveryError> {
         self.confirm_skips()?;
         let snapshot = BackupReader::new(self.machine.snapshot()?);
         let SnapshotOrigin { machine, cluster, index, term, format } = self.position.clone();

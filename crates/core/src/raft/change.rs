@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 
 use super::{Raft, RoleState, leader::Leader, promotion::ChangeStep, proposals::ProposalBatch};
 use crate::{
-    CallOff, CalledOff, Entry, EntryBatch, EntryKind, Event, MemberRole, Membership, MembershipChange, NodeId,
-    NodeRecord, ProposalId, RejectReason, Time,
+    CallOff, CalledOff, Entry, EntryBatch, EntryKind, Event, Index, MemberRole, Membership, MembershipChange, NodeId,
+    NodeRecord, ProposalId, RejectReason, Time, membership::ARCHIVE_FORMAT,
 };
 
 /// Maximum size of a membership in bytes. Other limits do not apply to it.
@@ -197,10 +197,28 @@ impl Raft {
         true
     }
 
-    /// Appends a membership, which is in force immediately. The cluster format never falls.
+    /// Appends the current membership with another [archive record](Membership::archive_record), and returns its index.
+    /// Returns `None` if this is not possible now, or not in this cluster format.
+    pub fn set_archive_record(&mut self, now: Time, record: &[u8]) -> Option<Index> {
+        self.wake(now);
+        let RoleState::Leader(leader) = &self.role else { return None };
+        let membership = self.log.membership().1;
+        if membership.format() < ARCHIVE_FORMAT || self.persistence.is_full || self.is_change_blocked(leader) {
+            return None;
+        }
+        self.append_exact_membership(membership.clone().with_archive_record(record), None);
+        Some(self.log.last_index())
+    }
+
+    /// Appends a membership with the current archive record. The cluster format never falls.
     fn append_membership(&mut self, membership: Membership, proposal: Option<ProposalId>) {
-        let format = membership.format().max(self.log.membership().1.format());
-        let membership = membership.with_format(format);
+        let current = self.log.membership().1;
+        let format = membership.format().max(current.format());
+        self.append_exact_membership(membership.with_trailer(format, &current.archive_record()), proposal);
+    }
+
+    /// Appends a membership, which is in force immediately.
+    fn append_exact_membership(&mut self, membership: Membership, proposal: Option<ProposalId>) {
         let first_index = self.log.last_index().next();
         let entry = Entry { kind: EntryKind::Membership, data: membership.encode() };
         if let RoleState::Leader(leader) = &mut self.role {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Raft, RoleState, leader::Leader, outputs::Dirty};
 use crate::{
-    Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time, WallTime,
+    ClusterFormat, Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time, WallTime,
     log_time::{DATED_TIME_FORMAT, LIGHT_TIME_FORMAT, TIME_FORMAT, resolution_in},
 };
 
@@ -79,6 +79,14 @@ impl Raft {
     /// Like [`append_time`](Raft::append_time), but appends a [dated time entry](Entry::dated_time).
     pub fn append_dated_time(&mut self, now: Time, time: LogTime, wall: WallTime) -> Option<Index> {
         self.append_time_entry(now, Entry::dated_time(time, wall), DATED_TIME_FORMAT)
+    }
+
+    /// Appends a [date entry](Entry::date) and returns its index, unless this node cannot append one right now.
+    ///
+    /// For the rest of the term, no command or time entry may follow the last one by
+    /// [`DATE_RESOLUTION`](crate::DATE_RESOLUTION) or more.
+    pub fn append_date(&mut self, now: Time, wall: WallTime) -> Option<Index> {
+        self.append_time_entry(now, Entry::date(wall), ClusterFormat::V0_1_0.number())
     }
 
     /// Returns the [time resolution](crate::ClusterFormat::time_resolution) for the next command.

@@ -259,3 +259,18 @@ fn salvage_returns_all_undamaged_entries() {
     let expected = [part(Index(7), Index(7)), part(Index(9), Index(10))];
     assert_eq!(content(&salvage_run(damaged.into())), content(&expected));
 }
+
+#[test]
+fn c40_archive_record_follows_the_format_and_needs_its_cluster_format() {
+    let plain = two_changes().with_format(coracle_core::FORMAT_MAX);
+    let with_record = plain.clone().with_archive_record(b"\x01\x02\0\0\0\0\0\0\x03");
+    assert_eq!(with_record.changes[2][2..], [9, 0x0201, 3].map(NodeId));
+    assert_eq!(Membership::decode(with_record.encode()).unwrap().archive_record(), b"\x01\x02\0\0\0\0\0\0\x03"[..]);
+    assert_eq!(with_record.clone().with_archive_record(b""), plain);
+    assert_eq!(with_record.clone().with_format(19), two_changes().with_format(19));
+    for (at, value) in [(1, 19), (2, 8), (2, 17)] {
+        let mut invalid = with_record.clone();
+        invalid.changes[2][at] = NodeId(value);
+        assert!(Membership::decode(invalid.encode()).is_err(), "{invalid:?}");
+    }
+}

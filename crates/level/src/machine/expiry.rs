@@ -476,12 +476,13 @@ pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
 }
 
 impl LevelMachine {
-    /// Applies a no-op entry, which is either a time entry or the first entry of a term.
+    /// Applies a no-op entry, which is a time entry, a date entry or the first entry of a term.
     pub(super) fn apply_noop(&mut self, index: u64, entry: &Entry) -> Result<()> {
         // Older versions ignore the time, so it counts only where the format allows it.
         match entry.log_time().filter(|_| self.format >= V0_1_1) {
             Some(time) if entry.is_light_time() => return self.apply_light_time(index, time),
             Some(time) => return self.apply_time(index, time, entry.wall_time().filter(|_| self.format >= V0_2_0)),
+            None if entry.as_date().is_some() => return Ok(()),
             None => self.expiry.outages.interrupt(),
         }
         self.expiry.write(&mut self.batch);

@@ -253,6 +253,7 @@ impl Node {
             Operation::Change { change, is_repeat } => Answer(self.change_as_leader(change, is_repeat).await).encode(),
             Operation::Transfer { to, from } => Answer(self.transfer_as_leader(to, from).await).encode(),
             Operation::Promotion { id } => Answer(self.leader_status().map(|status| promotion(&status, id))).encode(),
+            Operation::ArchiveRecord { old, new } => Answer(self.set_archive_record(old, new).await).encode(),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod applied;
+pub(crate) mod archive_link;
 pub(crate) mod background;
 pub(crate) mod bootstrap_control;
 pub(crate) mod bootstrap_state;

@@ -17,6 +17,7 @@ pub(crate) enum Tag {
     Addresses = 0xaa,
     Replace = 0xab,
     HashDetails = 0xac,
+    Archive = 0xad,
 }
 
 impl Tag {

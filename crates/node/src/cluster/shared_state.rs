@@ -18,6 +18,7 @@ use crate::{
     cluster::{
         addresses::AddressUpdates,
         applied::MemberQuestion,
+        archive_link::ArchiveLink,
         bootstrap_state::BootstrapState,
         format_support::FormatSupport,
         lone::{LoneCluster, Origin},
@@ -78,6 +79,7 @@ pub(crate) struct SharedNodeState {
     pub(crate) suspension: Arc<OnceLock<String>>,
     /// The details of this replica's last hash, which other members may ask for (C29).
     pub(crate) hash_details: Mutex<Bytes>,
+    pub(crate) archive: ArchiveLink,
     /// The group's companion, once that has started.
     pub(crate) companion: OnceLock<Weak<SharedNodeState>>,
     /// The reason that the group's companion has stopped, which stops this group too.
@@ -178,6 +180,7 @@ impl SharedNodeState {
             withdrawal: OnceLock::new(),
             suspension: Arc::default(),
             hash_details: Mutex::default(),
+            archive: ArchiveLink::default(),
             companion: OnceLock::new(),
             companion_failure: OnceLock::new(),
             is_served: false.into(),

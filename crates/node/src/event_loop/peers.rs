@@ -25,6 +25,7 @@ impl EventLoop {
         let Status { membership, membership_index, commit_index, .. } = &status;
         let changes = self.known_peers.update(membership, *membership_index, *commit_index, now);
         self.state.set_format(status.format());
+        self.publish_archive_record();
         self.update_transport_peers(changes);
         self.enable_process_heartbeats(status.format());
         self.update_membership_state(now, &status);

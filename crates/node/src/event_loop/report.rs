@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, mem};
 
 use coracle_core::{
-    Body, Event, Message, NodeId, NodeRecord, Role, Status, Term, Time,
+    Body, Event, Membership, Message, NodeId, NodeRecord, Role, Status, Term, Time,
     internal::{SideMessage, Signal},
 };
 use coracle_transport::{Frame, Sent};
@@ -25,6 +25,9 @@ use crate::{
 pub(crate) struct Reported {
     role: Role,
     members: Vec<NodeRecord>,
+    /// The memberships in the last events of each kind.
+    appended: Membership,
+    committed: Membership,
     /// Content ID of the snapshot that is being sent to each peer.
     pub(crate) sending: BTreeMap<NodeId, u64>,
     round_trips: RoundTrips,
@@ -37,6 +40,8 @@ impl Reported {
         Reported {
             role: status.role,
             members,
+            appended: status.membership.clone(),
+            committed: status.membership.clone(),
             sending: BTreeMap::new(),
             round_trips: RoundTrips::default(),
             latencies: Latencies::default(),
@@ -98,8 +103,21 @@ impl EventLoop {
         }
     }
 
+    /// Returns whether an event's membership differs from the previous event's only in its archive record. That changes
+    /// every few seconds, and concerns neither the log nor the application.
+    pub(super) fn is_only_archive_record(&mut self, event: &Event) -> bool {
+        let (index, last) = match event {
+            Event::Membership { index } => (index, &mut self.reported.appended),
+            Event::MembershipCommitted { index } => (index, &mut self.reported.committed),
+            _ => return false,
+        };
+        let current = self.replica.raft().membership_at(*index).1;
+        let last = mem::replace(last, current.clone());
+        !current.archive_record().is_empty() && last.with_archive_record(&current.archive_record()) == *current
+    }
+
     /// Publishes the differences between the last committed membership and the current one.
-    fn report_members(&mut self) {
+    pub(super) fn report_members(&mut self) {
         let status = self.replica.status();
         if status.membership_index > status.commit_index {
             // Both changes are reported when the next membership commits.

@@ -98,6 +98,9 @@ impl Node {
             let status = self.leader_status()?;
             change.remove.retain(|id| status.membership.node(*id).is_some());
         }
+        if change.remove.contains(&self.id()) {
+            self.upload_before_handover().await;
+        }
         Ok(self.submit(|request| Input::ChangeMembership { request, change }).await?.index)
     }
 
@@ -206,6 +209,7 @@ impl Node {
             ready.any(|peer| to.map_or(status.membership.is_voter(peer.id), |to| to == peer.id))
         };
         self.await_status(|status| status.leader != Some(own) || has_target(status)).await;
+        self.upload_before_handover().await;
         let mut observer = self.observe(Detail::Changes);
         self.leader_status()?;
         self.shared.inbox.push_input(Input::Transfer { to });

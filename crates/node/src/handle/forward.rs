@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use coracle_core::{MembershipChange, NodeId, RejectReason, Status};
 use coracle_replica::{JoinRefusal, JoinRole, RequestError, Wire};
 use coracle_transport::links::Backoff;
@@ -35,6 +36,8 @@ pub(crate) enum Operation {
     Transfer { to: Option<NodeId>, from: NodeId },
     /// Answered with the member's promotion result, if there is one yet.
     Promotion { id: NodeId },
+    /// Replaces the archive record if it is still `old`.
+    ArchiveRecord { old: Bytes, new: Bytes },
 }
 
 impl Wire for Operation {}

@@ -17,7 +17,7 @@ use coracle_storage::StorageError;
 use futures_core::Stream;
 use tokio::{runtime::Handle, sync::watch, task::coop};
 
-use crate::{handle::Node, io::resources::StoreInfo};
+use crate::{cluster::shared_state::SharedNodeState, handle::Node, io::resources::StoreInfo};
 
 /// Maximum bytes that a subscription buffers, unless a single entry is larger.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -109,29 +109,8 @@ impl Node {
     }
 
     fn reader(&self, next: Index) -> Reader {
-        Reader {
-            group: self.shared.state.group(),
-            store: self.shared.store.clone(),
-            runtime: self.shared.runtime.clone(),
-            status: self.shared.status.clone(),
-            applied: self.shared.state.applied.subscribe(),
-            suspension: self.shared.state.suspension.clone(),
-            next,
-        }
-    }
-}
-
-/// Reads the first few applied entries in a range, including those without a command. Waits for the first one to be
-/// applied, without keeping the node running.
-pub fn read_entries(
-    node: &Node,
-    from: Index,
-    to: Index,
-) -> impl Future<Output = Result<Vec<EntryBatch>, SubscriptionError>> + Send + use<> {
-    let mut reader = node.reader(from);
-    async move {
-        coop::consume_budget().await;
-        Ok(reader.read().await?.iter().filter_map(|batch| batch.slice(from, to)).collect())
+        let shared = &self.shared;
+        Reader::new(&shared.state, &shared.store, &shared.runtime, &shared.status, next)
     }
 }
 
@@ -191,7 +170,7 @@ impl fmt::Debug for Subscription {
 }
 
 /// Cursor in the log.
-struct Reader {
+pub(super) struct Reader {
     group: GroupId,
     store: Arc<StoreInfo>,
     runtime: Handle,
@@ -204,6 +183,24 @@ struct Reader {
 }
 
 impl Reader {
+    pub(super) fn new(
+        state: &SharedNodeState,
+        store: &Arc<StoreInfo>,
+        runtime: &Handle,
+        status: &watch::Receiver<Arc<Status>>,
+        next: Index,
+    ) -> Reader {
+        Reader {
+            group: state.group(),
+            store: store.clone(),
+            runtime: runtime.clone(),
+            status: status.clone(),
+            applied: state.applied.subscribe(),
+            suspension: state.suspension.clone(),
+            next,
+        }
+    }
+
     fn start(mut self) -> Reading {
         Box::pin(async move {
             // Reads from an in-memory log never wait.
@@ -219,7 +216,7 @@ impl Reader {
     }
 
     /// Waits for the next entry to be applied, and reads from there.
-    async fn read(&mut self) -> Result<Vec<EntryBatch>, SubscriptionError> {
+    pub(super) async fn read(&mut self) -> Result<Vec<EntryBatch>, SubscriptionError> {
         let mut to = self.wait_for_entry().await?;
         loop {
             match self.read_store(to).await? {

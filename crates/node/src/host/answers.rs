@@ -57,6 +57,10 @@ impl Listener {
             let hosted = self.hosted(question.group).filter(|hosted| hosted.state.status_for(question).is_some());
             return hosted.map(|hosted| hosted.state.hash_details.lock().clone()).unwrap_or_default();
         }
+        if let Some(question) = MemberQuestion::decode(Tag::Archive, &question) {
+            let hosted = self.hosted(question.group).filter(|hosted| hosted.state.status_for(question).is_some());
+            return hosted.map(|hosted| hosted.state.archive.report.lock().clone()).unwrap_or_default();
+        }
         if let Some(report) = MemberQuestion::decode(Tag::OutdatedRecord, &question) {
             self.hosted(report.group).inspect(|hosted| hosted.state.note_outdated_record(report));
             return Bytes::new();

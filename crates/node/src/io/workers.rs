@@ -14,12 +14,12 @@ use coracle_storage::{MachineKind, internal::panics, panic_message};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
-    inbox::{Inbox, Item, QueryStep, RefreshStep},
+    inbox::{ArchiveStep, Inbox, Item, QueryStep, RefreshStep},
     io::{
         external::ExternalLink,
         pool::{Pool, Worker, redact_if},
     },
-    request::{REFRESH, is_barrier},
+    request::{PIN, REFRESH, is_barrier},
 };
 
 pub(crate) struct ReadRange {
@@ -92,6 +92,10 @@ impl StateRunner {
         if matches!(effect, StateEffect::Query { request: REFRESH, .. }) {
             let loaded = self.worker.machine().external().map_or(Ok(None), |external| external.refresh());
             self.inbox.push([Item::Refresh(Box::new(RefreshStep::Loaded(loaded)))]);
+            return None;
+        }
+        if matches!(effect, StateEffect::Query { request: PIN, .. }) {
+            self.inbox.push([Item::Archive(Box::new(ArchiveStep::Pinned(self.worker.pin())))]);
             return None;
         }
         if let StateEffect::Query { request, query } = &effect

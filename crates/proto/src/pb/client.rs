@@ -8317,6 +8317,14 @@ pub struct SetLogLevelRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLogLevelResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetArchiveRequest {
+    /// Whether to turn archiving off.
+    #[prost(bool, tag = "1")]
+    pub disable: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetArchiveResponse {}
 /// Generated client implementations.
 pub mod maintenance_client {
     #![allow(
@@ -8486,6 +8494,32 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("coracle.v1.Maintenance", "SetLogLevel"));
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Makes the cluster archive with its members' current options, or turns archiving off.
+        /// Requires a leader, and cluster format 22.
+        pub async fn set_archive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetArchiveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetArchiveResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::Encoded;
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Maintenance/SetArchive",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Maintenance", "SetArchive"));
+            crate::unary::call(&mut self.inner, req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -8526,6 +8560,15 @@ pub mod maintenance_server {
             request: tonic::Request<super::SetLogLevelRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetLogLevelResponse>,
+            tonic::Status,
+        >;
+        /// Makes the cluster archive with its members' current options, or turns archiving off.
+        /// Requires a leader, and cluster format 22.
+        async fn set_archive(
+            &self,
+            request: tonic::Request<super::SetArchiveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetArchiveResponse>,
             tonic::Status,
         >;
     }
@@ -8729,6 +8772,51 @@ pub mod maintenance_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetLogLevelSvc(inner);
+                        let codec = crate::unary::Encoded;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.Maintenance/SetArchive" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetArchiveSvc<T: Maintenance>(pub Arc<T>);
+                    impl<
+                        T: Maintenance,
+                    > tonic::server::UnaryService<super::SetArchiveRequest>
+                    for SetArchiveSvc<T> {
+                        type Response = super::SetArchiveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetArchiveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::set_archive(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetArchiveSvc(inner);
                         let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -9180,7 +9268,7 @@ pub struct NodeDetails {
     #[prost(string, optional, tag = "11")]
     pub not_ready: ::core::option::Option<::prost::alloc::string::String>,
     /// The earliest Unix time, in milliseconds, at which the clock for key deadlines can have read zero. Unset before
-    /// cluster format 21, and unless a majority of the voters has agreed on the time of day.
+    /// cluster format 22, and unless a majority of the voters has agreed on the time of day.
     #[prost(int64, optional, tag = "12")]
     pub log_start_ms: ::core::option::Option<i64>,
 }

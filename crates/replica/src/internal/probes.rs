@@ -49,4 +49,8 @@ coracle_storage::internal::simulator::declare_probes! {
     LEADER_CLOCK_TRUSTED: Bug;
     /// A new leader serves requests before it has counted the outage.
     OUTAGE_COUNTED_LATE: Bug;
+    /// A leader dates its entries for the archive by its own system clock.
+    DATED_BY_OWN_CLOCK: Bug;
+    /// A leader keeps appending commands behind an old date entry.
+    DATE_NOT_REFRESHED: Bug;
 }

@@ -36,8 +36,8 @@ pub(super) struct Compaction {
     pub(super) is_durable: bool,
     /// Operators' requests for a snapshot.
     pub(super) requests: SnapshotRequests,
-    /// The entries that an archive still needs, if the node has one.
-    pub(super) hold: Option<LogHold>,
+    /// The entries that an archive still needs.
+    pub(super) hold: LogHold,
     /// Work in progress.
     activity: Activity,
     /// Whether something has changed since the limits were last checked.
@@ -80,7 +80,7 @@ impl Compaction {
             newest: start.snapshot.clone(),
             is_durable: start.is_durable,
             requests: SnapshotRequests::default(),
-            hold: None,
+            hold: LogHold::default(),
             activity: Activity::Nothing,
             is_due: true,
             last_attempt: (Index::ZERO, 0),

@@ -175,6 +175,7 @@ impl Replica {
     /// Writes the time in front of commands if the last one in the log is too old for them.
     pub(super) fn write_time_for_commands(&mut self) {
         self.times.note_commands(self.raft.term());
+        self.refresh_date();
         self.refresh_time();
     }
 
@@ -299,6 +300,8 @@ impl Replica {
     }
 
     pub(super) fn write_time(&mut self, is_light: bool) -> Option<Index> {
+        self.times.leading.clock?;
+        self.refresh_date();
         let wall_time = self.wall_time();
         let clock = self.times.leading.clock.as_mut()?;
         let time = clock.read(self.now);

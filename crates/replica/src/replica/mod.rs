@@ -23,6 +23,7 @@
 //! | `log_time.rs` | Time entries and clock readings |
 //! | `prompt_expiry.rs` | How often deadlines cause time entries |
 //! | `wall_time.rs` | The voters' agreement on the time of day |
+//! | `archive.rs` | The log that an archive needs, and its date entries |
 //! | `hibernation.rs` | Idle groups, and leader priorities |
 //! | `time.rs` | Timers |
 //!
@@ -30,13 +31,13 @@
 //! replica) and `recover.rs` (the state after a start).
 
 mod apply;
+mod archive;
 mod change;
 mod compact;
 mod delay;
 mod format;
 mod forward;
 mod hibernation;
-mod hold;
 mod log_time;
 mod pinned;
 mod prompt_expiry;
@@ -117,6 +118,7 @@ pub struct Replica {
     times: LogTimes,
     observers: prompt_expiry::Observers,
     wall: wall_time::WallTimes,
+    dates: archive::Dates,
     reserve: reserve::Reserve,
     rebuilding: Rebuilding,
     /// The state machine's reason for suspending this replica.
@@ -191,6 +193,7 @@ impl Replica {
             times,
             observers: prompt_expiry::Observers::default(),
             wall: wall_time::WallTimes::default(),
+            dates: archive::Dates::default(),
             reserve: reserve::Reserve::default(),
             rebuilding: Rebuilding::default(),
             suspension: None,
@@ -436,6 +439,7 @@ impl Replica {
         self.term_start = self.raft.last_index();
         self.times.note_leader_change(self.now);
         self.observers = prompt_expiry::Observers::default();
+        self.dates = archive::Dates::default();
         self.restart_wall_clock();
         self.reset_rooms();
         self.abort_outdated_forwards();

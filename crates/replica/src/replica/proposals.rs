@@ -158,7 +158,7 @@ impl Replica {
     }
 
     fn propose_waiting(&mut self) {
-        if self.proposals.count() == 0 || self.has_delayed_commands() || self.awaits_log_clock() {
+        if self.proposals.count() == 0 || self.has_delayed_commands() || self.awaits_log_clock() || self.awaits_date() {
             return;
         }
         // End the delay: the write of this batch begins as soon as the log is free, and later commands should not miss

@@ -42,6 +42,7 @@ impl Replica {
             self.compaction.shrink_at,
             self.next_log_timer(),
             self.next_wall_timer(),
+            self.date_deadline(),
             self.next_release(),
             self.rebuild_deadline(),
             self.scrub_deadline(),

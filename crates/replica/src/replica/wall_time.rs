@@ -70,16 +70,21 @@ impl Replica {
         self.agree_on_wall_time();
     }
 
-    fn system_time(&self) -> Option<i64> {
+    pub(super) fn system_time(&self) -> Option<i64> {
         Some(self.wall.own_origin?.saturating_add(uptime_millis(self.now)))
     }
 
-    /// Returns whether this node leads a group whose time entries are dated.
+    /// Returns whether this node leads a group that has dated time entries or date entries.
     fn keeps_wall_time(&self) -> bool {
         self.raft.is_leader()
             && self.wall.own_origin.is_some()
-            && self.times.state.time().is_some()
+            && (self.times.state.time().is_some() || self.is_dating())
             && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_2_0.number()
+    }
+
+    /// Returns whether a voter's clock is missing, so that waiting may bring an agreement.
+    pub(super) fn may_learn_wall_time(&self) -> bool {
+        self.keeps_wall_time() && !self.wall.leading.clock.knows_all(self.raft.membership_at(Index::MAX).1)
     }
 
     /// Forgets the previous term's clocks. A new leader holds back reads, which could otherwise see keys that have
@@ -108,7 +113,7 @@ impl Replica {
             self.wall.leading.outage_entry = self.write_time(false).map(|index| (index, self.now.plus(COMMIT_TIMEOUT)));
         } else if self.has_deadline() {
             let give_up_at = self.give_up_at().unwrap_or(self.now.plus(self.options.raft.election_timeout_max));
-            if self.now < give_up_at && !self.wall.leading.clock.knows_all(self.raft.membership_at(Index::MAX).1) {
+            if self.now < give_up_at && self.may_learn_wall_time() {
                 self.wall.leading.resuming = Resuming::Agreeing { give_up_at };
                 return;
             }
@@ -178,7 +183,8 @@ impl Replica {
             return;
         }
         // Heartbeats are aligned in the same way, so both usually share a network write.
-        let interval = if self.is_resuming() { self.options.raft.heartbeat_interval } else { REQUEST_INTERVAL };
+        let is_awaited = self.is_resuming() || self.date_deadline().is_some();
+        let interval = if is_awaited { self.options.raft.heartbeat_interval } else { REQUEST_INTERVAL };
         self.wall.leading.ask_at = Some(self.now.next_multiple_of(interval));
         let request = WallTimeRequest { term: self.raft.term(), sent_at: self.now };
         for voter in self.other_voters().collect::<Vec<NodeId>>() {

@@ -1,7 +1,7 @@
 //! The clients that run under faults, and what they check.
 
 mod access;
-mod archive;
+pub(crate) mod archive;
 mod ballast;
 mod bank;
 pub(crate) mod collections;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use bytes::Bytes;
-use coracle::level::{
-    Revision,
-    machine::{BackupExpiry, read_backup},
+use coracle::{
+    internal::read_backup,
+    level::{Revision, machine::BackupExpiry},
 };
 use parking_lot::Mutex;
 
@@ -87,14 +87,15 @@ fn download(clients: &Clients) -> Result<Bytes> {
 /// Returns a backup's revision, and the rows that only a client can change.
 fn read(backup: &[u8]) -> (Revision, BTreeMap<Bytes, Bytes>) {
     let mut rows = BTreeMap::new();
-    let summary = read_backup(&mut &backup[..], |row| {
+    let contents = read_backup(backup, |row| {
         let is_collection = row.key.starts_with(COLLECTION_ROW) || row.value.starts_with(COLLECTION_HEAD);
         if row.expiry == BackupExpiry::Never && !is_collection {
             rows.insert(row.key, row.value);
         }
         Ok(())
     });
-    (summary.unwrap_or_else(|error| violation(format_args!("a backup is unreadable: {error}"))).revision, rows)
+    let contents = contents.unwrap_or_else(|error| violation(format_args!("a backup is unreadable: {error}")));
+    (Revision(contents.index.0), rows)
 }
 
 /// Replaces the cluster with one that is restored from the archive, the workload's backup, or else a new backup.

@@ -198,7 +198,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "N")]
     pub(crate) log_entries_kept: Option<u64>,
     /// Back up continuously to s3://BUCKET/FOLDER, or to a directory that all nodes share. The bucket or directory is
-    /// never created, and the leader warns while it is missing. See `coracle archive --help`
+    /// never created. The cluster remembers it until `coracle archive disable`. See `coracle archive --help`
     #[arg(long, value_name = "ARCHIVE", requires = "archive_protection")]
     pub(crate) archive: Option<String>,
     /// With --archive: encrypt with the first key in this file, which `coracle archive keygen` creates
@@ -210,9 +210,10 @@ pub(crate) struct ServeArgs {
     /// With --archive and without AWS_ACCESS_KEY_ID: get S3 credentials from the cloud's metadata service
     #[arg(long)]
     pub(crate) archive_discover_credentials: bool,
-    /// With --archive: how far into the past a restore must be able to reach
-    #[arg(long, value_name = "DURATION", value_parser = parse::ttl, default_value = "7d")]
-    pub(crate) archive_keep: Duration,
+    /// With --archive: how far into the past a restore must be able to reach. Default: as the cluster has recorded,
+    /// or 7d
+    #[arg(long, value_name = "DURATION", value_parser = parse::ttl)]
+    pub(crate) archive_keep: Option<Duration>,
     /// Log level (error, warn, info, debug or trace), or per-target levels such as info,coracle_node=debug. Logs go to
     /// standard error
     #[arg(long, value_name = "FILTER", default_value = "info")]

@@ -247,7 +247,8 @@ async fn start(
             archive_key: args.archive_key.clone(),
             archive_discover_credentials: args.archive_discover_credentials,
         };
-        builder = builder.archive(access.open(place)?.keep(args.archive_keep));
+        builder =
+            builder.archive(args.archive_keep.into_iter().fold(access.open(place)?, coracle_archive::Archive::keep));
     } else if args.archive_key.is_some() {
         tracing::warn!("--archive-key has no effect without --archive, so nothing is backed up");
     }

@@ -74,6 +74,8 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error>;
     /// Sets or removes the cluster's quota.
     async fn set_quota(&self, bytes: Option<u64>) -> Result<(), Error>;
+    /// Turns the cluster's archive on, with its members' options, or off.
+    async fn set_archive(&self, is_enabled: bool) -> Result<(), Error>;
     /// Returns the node's unused space to the file system.
     async fn defragment(&self) -> Result<pb::DefragmentResponse, Error>;
 }

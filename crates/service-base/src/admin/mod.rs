@@ -254,6 +254,10 @@ impl NodeControl for LocalNode {
         self.node.set_quota(bytes).await
     }
 
+    async fn set_archive(&self, is_enabled: bool) -> Result<(), Error> {
+        if is_enabled { self.node.enable_archive().await } else { self.node.disable_archive().await }
+    }
+
     async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
         let coracle::Defragmented { before_bytes, after_bytes, .. } = self.node.defragment().await?;
         Ok(pb::DefragmentResponse { node_id: self.node.id().0, before_bytes, after_bytes })

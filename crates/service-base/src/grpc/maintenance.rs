@@ -116,6 +116,11 @@ impl Maintenance for MaintenanceService {
         self.node.set_log_level(&request.into_inner().filter).map_err(operator_status)?;
         Ok(Response::new(pb::SetLogLevelResponse {}))
     }
+
+    async fn set_archive(&self, request: Request<pb::SetArchiveRequest>) -> RpcResult<pb::SetArchiveResponse> {
+        self.node.set_archive(!request.into_inner().disable).await.map_err(to_status)?;
+        Ok(Response::new(pb::SetArchiveResponse {}))
+    }
 }
 
 /// A backup response stream.

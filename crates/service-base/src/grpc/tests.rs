@@ -130,6 +130,10 @@ impl NodeControl for FakeNode {
         Ok(())
     }
 
+    async fn set_archive(&self, _: bool) -> Result<(), Error> {
+        Ok(())
+    }
+
     async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
         Ok(pb::DefragmentResponse::default())
     }

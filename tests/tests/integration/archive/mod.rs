@@ -3,12 +3,19 @@
 mod adapters;
 mod s3;
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use coracle_tests::{
     cli::{CommandOutput, coracle},
     cluster::Cluster,
+    release::V0_1_4,
     wait::{eventually, wait_until},
+};
+
+use crate::{
+    format_hold::{hold, remove_hold},
+    released_data::run,
+    rolling_upgrade::restart_with,
 };
 
 fn text(path: &Path) -> String {
@@ -18,7 +25,7 @@ fn text(path: &Path) -> String {
 /// Runs a command that writes, and returns a revision that includes it.
 fn write(cluster: &Cluster, args: &[&str]) -> u64 {
     cluster.cli(&[args, &["--timeout", "60s"]].concat()).expect(0);
-    cluster.statuses().iter().filter_map(|status| status["commit"].as_u64()).max().unwrap()
+    cluster.cli(&["del", "absent", "--timeout", "60s", "--json"]).expect(0).json()["revision"].as_u64().unwrap()
 }
 
 /// Waits until the archive can restore `revision`, and returns the time that it lists for its end.
@@ -102,4 +109,47 @@ fn shared_folder_restores_the_running_clusters_keys_and_verifies_each_timeline()
     }
     coracle(["archive", "verify", &archive]).expect(65).stderr_has(&[&broken, "--timeline"]);
     coracle(["archive", "verify", &archive, "--timeline", &timeline]).expect(0);
+}
+
+#[test]
+fn commands_turn_the_archive_off_and_on_and_delete_a_timeline() {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = text(folder.path());
+    let mut cluster = Cluster::configured(1, &["--archive", &archive, "--archive-plaintext"], |_| {});
+    wait_for_archive(&archive, write(&cluster, &["put", "key", "first"]));
+    for (command, is_off) in [("disable", true), ("enable", false)] {
+        cluster.cli(&["archive", command, "--timeout", "60s"]).expect(0);
+        wait_until("status follows", || cluster.cli(&["status"]).stdout.contains("turned off") == is_off);
+    }
+    let revision = write(&cluster, &["put", "key", "last"]);
+    wait_for_archive(&archive, revision);
+    cluster.kill_all();
+
+    let id = coracle(["archive", "list", &archive, "--json"]).expect(0).json()["timelines"][0]["id"].clone();
+    let delete = ["archive", "delete", &archive, "--timeline", id.as_str().unwrap(), "--force"];
+    coracle(&delete[..5]).expect(2).stderr_has(&["last five minutes", "--force"]);
+    coracle(delete).expect(0);
+    coracle(["archive", "list", &archive]).expect(1).stderr_has(&["no data"]);
+}
+
+#[test]
+fn c26_c40_version_0_1_4_reads_and_continues_the_archive_of_a_held_format() {
+    let Some(old) = V0_1_4.binary() else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let archive = text(folder.path());
+    let options = ["--archive", &archive, "--archive-plaintext"];
+    let mut cluster = Cluster::configured(1, &options, |nodes| hold(&mut nodes[0], V0_1_4));
+    wait_for_archive(&archive, write(&cluster, &["put", "key", "first"]));
+    let time = wait_for_archive(&archive, write(&cluster, &["put", "key", "held"]));
+    restart_with(&mut cluster, 0, Some(&old));
+    wait_for_archive(&archive, write(&cluster, &["put", "key", "rolled back"]));
+    run(Command::new(&old).args(["archive", "verify", &archive]));
+    let restore = ["restore", &archive, "--until", &time, "--prefix", "old/", "--timeout", "60s", "--endpoints"];
+    run(Command::new(&old).args(restore).arg(cluster.endpoints()));
+    assert_eq!(cluster.cli(&["get", "old/key"]).expect(0).stdout.trim(), "held");
+
+    remove_hold(&mut cluster, 0);
+    wait_for_archive(&archive, write(&cluster, &["put", "key", "upgraded"]));
+    let listed = coracle(["archive", "list", &archive, "--json"]).expect(0).json();
+    assert!(listed["timelines"][1].is_null() && listed["timelines"][0]["ranges"][1].is_null(), "{listed}");
 }

@@ -160,12 +160,16 @@ async fn restored_count(archive: &Archive, target: Until) -> i64 {
     node.typed::<Counter>().unwrap().query(()).await.unwrap()
 }
 
-/// Waits until everything that is committed can be restored, and returns the archive's end.
-async fn wait_until_archived(cluster: &TestCluster, archive: &Archive) -> Point {
+/// Adds to the counter, and waits until that can be restored. Returns the sum and the archive's end.
+async fn add_and_archive(cluster: &TestCluster, archive: &Archive, amount: i64) -> (i64, Point) {
+    let counter = cluster.node(cluster.leader().await).typed::<Counter>().unwrap();
+    let sum = counter.propose(amount).await.unwrap();
     let index = Some(cluster.node(cluster.leader().await).catch_up().await.unwrap());
+    // Only a later command brings the next upload forward.
+    counter.propose(0).await.unwrap();
     let restorable = || cluster.nodes().iter().filter_map(|node| node.archive_status()?.restorable).max();
     until("the archive has caught up", || restorable() >= index).await;
-    *archive.timelines().unwrap()[0].ranges.last().unwrap().end()
+    (sum, *archive.timelines().unwrap()[0].ranges.last().unwrap().end())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,7 +184,7 @@ async fn c40_typed_state_is_restored_from_s3_after_leader_kills_an_outage_and_th
         move |_, builder| builder.state_machine(Typed::new(Counter::default())).archive(archive.clone())
     })
     .await;
-    wait_until_archived(&cluster, &archive).await;
+    add_and_archive(&cluster, &archive, 0).await;
 
     let count = Arc::new(AtomicI64::new(0));
     for has_outage in [false, true] {
@@ -209,11 +213,8 @@ async fn c40_typed_state_is_restored_from_s3_after_leader_kills_an_outage_and_th
     }
     link.open(server.port);
     cluster.converge().await;
-    let counter = cluster.node(cluster.leader().await).typed::<Counter>().unwrap();
-    let sum = counter.propose(1).await.unwrap();
-    let before = wait_until_archived(&cluster, &archive).await;
-    counter.propose(-sum).await.unwrap();
-    wait_until_archived(&cluster, &archive).await;
+    let (sum, before) = add_and_archive(&cluster, &archive, 1).await;
+    add_and_archive(&cluster, &archive, -sum).await;
     for node in 0..3 {
         cluster.crash(node).await;
     }

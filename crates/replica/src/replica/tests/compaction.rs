@@ -225,6 +225,7 @@ fn held_log_is_shrunk_only_once_the_hold_has_moved() {
     let mut cluster = Cluster::new(1, false, 14, limits);
     let id = cluster.elect();
     let hold = crate::internal::LogHold::default();
+    hold.keep_after(Index::ZERO);
     cluster.call(id, |replica| replica.set_log_hold(hold.clone()));
     for (request, command) in [(1, vec![0; 200_000].into()), (2, "clear".into())] {
         cluster.input(id, Input::Propose { request: RequestId(request), command });

@@ -38,6 +38,7 @@ impl Archived {
         sleep(FAULT_TIME_MAX);
         let last = self.wait_until_archived(clients);
         self.replay_states(&clients.shape);
+        self.writes.check_healthy(clients);
         for bucket in [KEY_VALUES.copy(), KEY_VALUES.copy_without_pruning()] {
             expect("the archive is incomplete", check_completeness(&clients.shape, &bucket.archive()));
         }
@@ -124,13 +125,15 @@ impl Archived {
         }
         KEY_VALUES.set_down_until(Duration::ZERO);
         self.wait_until_archived(clients);
+        expect("the archive is incomplete", check_completeness(&clients.shape, &KEY_VALUES.copy().archive()));
         count("long archive outages");
     }
 }
 
-/// Checks that no entry is missing, unless the faults explain that.
+/// Checks that there is one timeline, and that no entry is missing unless the faults explain that.
 fn check_completeness(shape: &Shape, archive: &Archive) -> Result<()> {
     let timelines = timelines(archive);
+    ensure!(timelines.len() == 1, "it has several timelines: {timelines:?}");
     // A new leader needs the log from the archive's end.
     let kept_logs = shape.log_entries_max > SHORT_LOG && !shape.has_scarce_disks();
     if shape.store_faults.is_empty() && kept_logs && counted("nodes: installed a snapshot") == 0 {
@@ -139,10 +142,7 @@ fn check_completeness(shape: &Shape, archive: &Archive) -> Result<()> {
     }
     if !shape.damages_archive() {
         let mut errors = archive.check(None, &std::env::temp_dir())?.into_iter().flat_map(|findings| findings.errors);
-        // An abandoned timeline may end without a snapshot.
-        errors
-            .find(|error| timelines.len() == 1 || !matches!(error, ArchiveError::Unreachable { .. }))
-            .map_or(Ok(()), Err)?;
+        errors.next().map_or(Ok(()), Err)?;
         count("archives verified");
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! An archive restores exactly the states that the replicas had, for as long as its window promises (C40).
 
 mod ending;
+mod promise;
 mod replay;
 
 use std::{
@@ -12,10 +13,10 @@ use std::{
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle::core::Index;
-use coracle_archive::{Archive, ArchiveError, Timeline, Until};
-use fastrand::Rng;
+use coracle_archive::{Archive, Timeline, Until};
 use parking_lot::Mutex;
 
+pub(crate) use self::promise::check_restored;
 use super::{Client, Workload};
 use crate::{
     bucket::{JOURNAL, KEY_VALUES, WINDOW},
@@ -32,8 +33,7 @@ pub(super) static REPLAYED: Mutex<Option<Bytes>> = Mutex::new(None);
 pub(super) struct Archived {
     /// The replicas' states, by their last index.
     states: Mutex<BTreeMap<Index, State>>,
-    /// The time before each of this workload's writes was sent, by the write's index.
-    writes: Mutex<BTreeMap<Index, SystemTime>>,
+    writes: promise::Writes,
 }
 
 #[derive(Clone)]
@@ -61,9 +61,7 @@ impl Workload for Archived {
                 while os::now() < client.pace.end {
                     sleep(millis(1000));
                     self.replay_states(client.shape());
-                    if client.shape().has_exact_clocks() {
-                        self.check_times(&client.clients.shape, &mut client.rng);
-                    }
+                    self.writes.check_recent(&client.clients.shape, &mut client.rng);
                 }
             }
         }
@@ -110,31 +108,7 @@ impl Archived {
         while client.think(1) {
             let time = SystemTime::now();
             if let Ok(revision) = client.native(async |db| db.del("archive/none").await) {
-                self.writes.lock().insert(Index(revision.0), time);
-            }
-        }
-    }
-
-    /// Checks that a restore to a time has no write that was sent later.
-    fn check_times(&self, shape: &Shape, rng: &mut Rng) {
-        let archive = &KEY_VALUES.copy().archive();
-        let writes = self.writes.lock().clone();
-        for timeline in timelines(archive) {
-            let archived = Vec::from_iter(writes.iter().filter(|(index, _)| contains(&timeline, **index)));
-            if let Some((index, sent)) = rng.choice(archived) {
-                let target = Until::Time(*sent - Duration::from_millis(1));
-                let point = match replay::key_values(archive, &timeline, target) {
-                    Ok((point, _)) => point,
-                    Err(error) => match error.downcast_ref() {
-                        Some(ArchiveError::Unreachable { .. } | ArchiveError::UnknownTime { .. }) => continue,
-                        Some(ArchiveError::Damaged { .. }) if shape.damages_archive() => continue,
-                        _ => violation(format_args!("a restore to {target} has failed: {error}")),
-                    },
-                };
-                if point.index >= *index {
-                    violation(format_args!("a restore to {target} has reached {point}, but {index} was sent later"));
-                }
-                count("restores to a time checked");
+                self.writes.add(Index(revision.0), time);
             }
         }
     }
@@ -168,7 +142,7 @@ impl Archived {
 
 /// Replays a state. An error is possible, but a different state is not.
 fn replay_state(archive: &Archive, timeline: &Timeline, index: Index, state: &State) -> Result<()> {
-    let replayed = replay::key_values(archive, timeline, Until::Index(index));
+    let replayed = replay::key_values(archive.replay(Until::Index(index)).timeline(timeline.id));
     note(format_args!(
         "replay of {} to {index}: {:?}",
         timeline.id,

@@ -11,7 +11,7 @@ use coracle::{
     open_store,
     typed::Typed,
 };
-use coracle_archive::{Archive, Point, Timeline, Until};
+use coracle_archive::{Archive, Point, Replay, Timeline, Until};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::{
@@ -20,14 +20,16 @@ use crate::{
     trace::count,
 };
 
+/// The size of the parent timeline's record, which precedes a replayed snapshot.
+const LINEAGE_BYTES: usize = 33;
 /// The size of a snapshot's magic, version and revision.
 const HEADER_BYTES: usize = 13;
 
-/// Returns the point that a replay has reached, and the snapshot there.
-pub(super) fn key_values(archive: &Archive, timeline: &Timeline, target: Until) -> Result<(Point, Bytes)> {
+/// Returns the point that a replay has reached, and the backup there.
+pub(super) fn key_values(replay: Replay) -> Result<(Point, Bytes)> {
     let store = open_store(&"memory:".parse()?)?;
     let machine = LevelMachine::open(store.kv(GroupId(1))?, LevelOptions::default())?;
-    let mut replayed = archive.replay(target).timeline(timeline.id).state_machine(machine)?;
+    let mut replayed = replay.state_machine(machine)?;
     let mut snapshot = Vec::new();
     replayed.read_to_end(&mut snapshot)?;
     count("archives replayed");
@@ -37,7 +39,8 @@ pub(super) fn key_values(archive: &Archive, timeline: &Timeline, target: Until) 
 /// Returns the hash that a replica comparison reports for a snapshot's state (C29). It covers the frames' payloads.
 pub(super) fn hash(snapshot: &[u8]) -> String {
     let mut hash = Xxh3Default::new();
-    let mut frames = &snapshot[HEADER_BYTES..];
+    let lineage = if LevelMachine::is_snapshot(snapshot) { 0 } else { LINEAGE_BYTES };
+    let mut frames = &snapshot[lineage + HEADER_BYTES..];
     while frames.has_remaining() {
         let _kind = frames.get_u8();
         let len = frames.get_u32() as usize;

@@ -19,13 +19,16 @@ use crate::{
     commands::progress,
     common::{
         archive::ArchiveAccess,
-        connect::ClusterArgs,
+        connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
         out, parse,
         shutdown::ShutdownRequest,
         text::count,
     },
 };
+
+/// Time after its last upload for which a timeline may belong to a running cluster.
+const IN_USE_FOR: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ArchiveCommand {
@@ -41,6 +44,26 @@ pub(crate) enum ArchiveCommand {
         /// Check only this timeline
         #[arg(long, value_name = "ID")]
         timeline: Option<TimelineId>,
+    },
+    /// Adopt the nodes' current archive options
+    ///
+    /// The first start with --archive does this by itself. Run it after you have changed the place, the retention or
+    /// the encryption on all nodes, or after `coracle archive disable`.
+    Enable,
+    /// Turn archiving off, which leaving out --archive does not
+    ///
+    /// The archived objects stay.
+    Disable,
+    /// Delete a timeline that is no longer needed
+    Delete {
+        #[command(flatten)]
+        args: ArchiveArgs,
+        /// The timeline, as `coracle archive list` shows it
+        #[arg(long, value_name = "ID")]
+        timeline: TimelineId,
+        /// Delete it even if it is the newest one, or was written in the last five minutes
+        #[arg(long)]
+        force: bool,
     },
     /// Create a key file for --archive-key
     ///
@@ -66,7 +89,7 @@ pub(crate) struct PointArgs {
     /// Restore an archive as of an RFC 3339 time, such as 2027-01-02T09:30:00Z, a revision, or "latest"
     #[arg(long, value_name = "TIME", value_parser = parse::until)]
     pub(super) until: Option<Until>,
-    /// With --until: the timeline to restore, if several had begun at the target
+    /// With --until: the timeline to restore, if several cover the target
     #[arg(long, value_name = "ID", requires = "until")]
     timeline: Option<TimelineId>,
     #[command(flatten)]
@@ -161,9 +184,40 @@ pub(crate) async fn archive(cluster: &ClusterArgs, command: ArchiveCommand) -> O
     let (json, text) = match command {
         ArchiveCommand::List(args) => blocking(move || list(&args.access.open(&args.archive)?)).await,
         ArchiveCommand::Verify { args, timeline } => return verify(cluster, args, timeline).await,
+        ArchiveCommand::Enable => set_archive(cluster, true).await,
+        ArchiveCommand::Disable => set_archive(cluster, false).await,
+        ArchiveCommand::Delete { args, timeline, force } => {
+            blocking(move || delete(&args.access.open(&args.archive)?, timeline, force)).await
+        }
         ArchiveCommand::Keygen { file } => keygen(&file),
     }?;
     out::result(cluster, json, text)
+}
+
+async fn set_archive(cluster: &ClusterArgs, is_enabled: bool) -> Outcome<Summary> {
+    connect::client(cluster)?.set_archive(is_enabled).await?;
+    let text = match is_enabled {
+        true => "the cluster now archives with its nodes' options\nRun `coracle health` to check that it can.",
+        false => "turned archiving off\nRestart the nodes without --archive.",
+    };
+    Ok((json!({ "enabled": is_enabled }), text.to_owned()))
+}
+
+fn delete(archive: &Archive, id: TimelineId, force: bool) -> Outcome<Summary> {
+    let all = archive.timelines()?;
+    let timeline = all.iter().find(|it| it.id == id).ok_or(ArchiveError::NotFound { requested: Some(id) })?;
+    let is_later = |it: &Timeline| it.is_store == timeline.is_store && it.modified > timeline.modified;
+    let doubt = if timeline.modified.elapsed().unwrap_or_default() < IN_USE_FOR {
+        Some("was written in the last five minutes")
+    } else {
+        (!all.iter().any(is_later)).then_some("is the newest in the archive")
+    };
+    if let Some(doubt) = doubt.filter(|_| !force) {
+        return Err(Failure::new(Code::Usage, format!("timeline {id} {doubt}"))
+            .hint("If no cluster archives to it, and you no longer need it, add --force."));
+    }
+    archive.delete_timeline(id)?;
+    Ok((json!({ "deleted": as_json(timeline) }), format!("deleted {}", describe(timeline))))
 }
 
 fn keygen(file: &Path) -> Outcome<Summary> {
@@ -214,9 +268,12 @@ fn summarize(Findings { timeline, is_replayed, gaps, errors, .. }: &Findings) ->
 }
 
 fn describe(timeline: &Timeline) -> String {
-    let Timeline { id, cluster, group, is_store, ranges, bytes, .. } = timeline;
+    let Timeline { id, cluster, group, is_store, ranges, bytes, parent, .. } = timeline;
     let role = if *is_store { " (the store beside a typed state machine)" } else { "" };
     let mut text = format!("timeline {id}: cluster {cluster}, group {group}{role}, {}", ByteSize(*bytes));
+    if let Some(parent) = parent {
+        text += &format!("\n  restored from timeline {} at index {}", parent.timeline, parent.index);
+    }
     for range in ranges {
         text += &format!("\n  {} to {}", range.start(), range.end());
     }
@@ -236,6 +293,7 @@ fn as_json(timeline: &Timeline) -> Json {
         "group": timeline.group,
         "store": timeline.is_store,
         "bytes": timeline.bytes,
+        "parent": timeline.parent.map(|it| json!({ "timeline": it.timeline.to_string(), "index": it.index.0 })),
         "ranges": Vec::from_iter(ranges),
     })
 }
@@ -261,7 +319,7 @@ impl From<ArchiveError> for Failure {
             ArchiveError::Unreachable { target: Until::Latest, .. } => Failure::new(Code::NotFound, text)
                 .hint("The last writes have no snapshot yet, or objects are missing. Run `coracle archive verify`."),
             ArchiveError::Unreachable { .. } => Failure::new(Code::NotFound, text)
-                .hint("Pass a time or a revision in that range to --until, or wait for the next upload. If nothing was written since, use `--until latest`."),
+                .hint("Pass a time or a revision in that range to --until, or wait for the next upload, which an idle cluster makes within three minutes. If the cluster has stopped, use `--until latest`."),
             ArchiveError::UnknownTime { .. } => {
                 Failure::new(Code::NotFound, text).hint("Pass one of those indexes, or another time, to --until.")
             }

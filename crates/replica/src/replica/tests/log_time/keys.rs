@@ -206,3 +206,35 @@ fn c18_read_does_not_wait_for_a_time_entry_that_cannot_commit() {
     assert!(cluster.run_until(Duration::from_millis(150), |cluster| cluster.reply(request).is_some()));
     assert!(cluster.reply(request).unwrap().is_ok());
 }
+
+#[test]
+fn c40_held_log_dates_every_command_by_the_majority_of_clocks() {
+    for (errors, is_precise) in [([HOUR, 0, 0], true), ([0, -HOUR, 0], true), ([HOUR, -HOUR, 0], false)] {
+        let mut cluster = cluster(errors, 3);
+        for id in NODES {
+            let hold = crate::internal::LogHold::default();
+            hold.keep_after(Index::ZERO);
+            cluster.call(id, |replica| replica.set_log_hold(hold.clone()));
+        }
+        for number in 1..=12 {
+            if number % 4 == 0 {
+                let to = Some(NODES[number as usize / 4 - 1]);
+                cluster.input(cluster.leader().unwrap(), crate::Input::Transfer { to });
+            }
+            cluster.run_for(Duration::from_millis(100 * number));
+            let sent = NOON + uptime_millis(cluster.now);
+            let request = RequestId(1 << 40 | number);
+            let command = (3600 << 32 | number).to_be_bytes().to_vec().into();
+            cluster.input(NodeId(3), crate::Input::Propose { request, command });
+            finish(&mut cluster, request);
+
+            let log = cluster.log(cluster.leader().unwrap()).recover(coracle_core::GroupId(1), usize::MAX).unwrap();
+            let entries = Vec::from_iter(log.tail.iter().flat_map(EntryBatch::entries));
+            let mut earlier = entries.iter().rev().skip_while(|entry| entry.kind != coracle_core::EntryKind::Command);
+            let date = earlier.find_map(|entry| entry.as_date()).unwrap();
+            assert_eq!(date.is_precise(), is_precise, "{errors:?}, command {number}: {date:?}");
+            let acknowledged = NOON + uptime_millis(cluster.now);
+            assert!(date.earliest <= acknowledged && sent <= date.latest.saturating_add(500), "{date:?} for {sent}");
+        }
+    }
+}
