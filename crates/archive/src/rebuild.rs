@@ -1,25 +1,19 @@
 //! Rebuilds the state at an index from a snapshot and the segments after it.
 
-use std::{
-    fmt,
-    io::{self, Read},
-    path::Path,
-    sync::Arc,
-};
+use std::{fmt, io, path::Path, sync::Arc};
 
-use bytes::{Buf, Bytes};
 use coracle::{
-    RecoveryError, StateEngine, StorageUrl,
-    core::{ClusterId, GroupId, Index, Term},
-    internal::{SnapshotOrigin, StagedState},
-    level::machine::{LevelMachine, LevelOptions},
-    storage::{MachineId, MachineKind, StateMachine, StorageError, Store},
+    RecoveryError,
+    core::{ClusterId, Index, Term},
+    internal::{SnapshotOrigin, StagedState, temporary_key_values},
+    storage::{MachineId, MachineKind, StateMachine, StorageError},
 };
 use tempfile::TempDir;
 
 use crate::{
     Archive, ArchiveError,
     catalog::{Base, History},
+    read_ahead::Pieces,
 };
 
 /// Receives the number of bytes that a replay has read, and their total.
@@ -57,7 +51,7 @@ impl Destination<'_> {
 pub(crate) struct Rebuilt {
     pub(crate) state: StagedState,
     /// Must be dropped after the state.
-    _scratch: Option<Scratch>,
+    _scratch: Option<TempDir>,
 }
 
 /// A replay of one history up to an index.
@@ -116,9 +110,7 @@ impl Rebuild<'_> {
             return Err(ArchiveError::WrongMachine { found: head.machine, expected });
         }
         let (scratch, machine) = match destination {
-            Destination::Scratch(parent) => {
-                Scratch::create(parent).map(|(scratch, machine)| (Some(scratch), machine))?
-            }
+            Destination::Scratch(parent) => scratch_in(parent)?,
             Destination::Machine(machine) => (None, machine),
         };
         let origin = SnapshotOrigin {
@@ -130,13 +122,14 @@ impl Rebuild<'_> {
         };
         let total = self.total_bytes(base);
         let part_bytes = base.bytes / base.parts.max(1);
+        // The state machine's own error would obscure this cause.
+        let mut failure = None;
         let parts = self.archive.read_ahead(base.parts(), Archive::get).zip(0..).map(|(part, number)| {
             (self.observer.0)(number * part_bytes, total);
-            part
+            part.map_err(|error| io::Error::other(failure.insert(error).to_string()))
         });
-        let mut snapshot = PartReader { parts, part: Bytes::new(), failure: None };
-        let installed = StagedState::install(machine, origin, &mut snapshot);
-        let state = snapshot.failure.map_or(installed.map_err(ArchiveError::from), Err)?;
+        let installed = StagedState::install(machine, origin, &mut Pieces::new(parts));
+        let state = failure.map_or(installed.map_err(ArchiveError::from), Err)?;
         Ok(Rebuilt { state, _scratch: scratch })
     }
 
@@ -162,48 +155,10 @@ impl Rebuild<'_> {
     }
 }
 
-/// Reads a snapshot's parts as one stream.
-struct PartReader<I> {
-    parts: I,
-    part: Bytes,
-    /// The cause, which the state machine's own error would obscure.
-    failure: Option<ArchiveError>,
-}
-
-impl<I: Iterator<Item = Result<Bytes, ArchiveError>>> Read for PartReader<I> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.part.is_empty() {
-            let Some(part) = self.parts.next() else { return Ok(0) };
-            self.part = part.map_err(|error| io::Error::other(self.failure.insert(error).to_string()))?;
-        }
-        let len = out.len().min(self.part.len());
-        self.part.copy_to_slice(&mut out[..len]);
-        Ok(len)
-    }
-}
-
-/// A temporary store for key-value data, so that a replay needs little memory.
-struct Scratch {
-    store: Arc<dyn Store>,
-    _directory: TempDir,
-}
-
-impl Scratch {
-    fn create(parent: &Path) -> Result<(Scratch, Box<dyn StateMachine>), RecoveryError> {
-        let failed = |error| StorageError::io(format!("create a directory in {}", parent.display()), error);
-        let directory = TempDir::with_prefix_in("coracle-replay-", parent).map_err(failed)?;
-        let url = StorageUrl::File { path: directory.path().join("data"), state: StateEngine::default() };
-        let scratch = Scratch { store: coracle::open_store(&url)?, _directory: directory };
-        let kv = scratch.store.kv(GroupId(1))?;
-        // The engine migrates an empty file at once. Otherwise it would copy every row after the installation.
-        kv.enable_checksums();
-        kv.incoming().map(|incoming| incoming.begin(0)).transpose()?;
-        Ok((scratch, Box::new(LevelMachine::open(kv, LevelOptions::default())?)))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        self.store.close();
-    }
+/// Creates a temporary key-value store, so that a replay needs little memory.
+fn scratch_in(parent: &Path) -> Result<(Option<TempDir>, Box<dyn StateMachine>), RecoveryError> {
+    let failed = |error| StorageError::io(format!("create a directory in {}", parent.display()), error);
+    let directory = TempDir::with_prefix_in("coracle-replay-", parent).map_err(failed)?;
+    let machine = temporary_key_values(directory.path())?;
+    Ok((Some(directory), machine))
 }

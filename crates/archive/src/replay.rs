@@ -16,6 +16,7 @@ use crate::{
     Archive, ArchiveError, Point, TimelineId, Until,
     catalog::History,
     points::Found,
+    read_ahead::{Pieces, Prefetched},
     rebuild::{Destination, Observer, Rebuilt},
     timelines::id_of,
 };
@@ -140,7 +141,7 @@ impl Replay {
             point: found.point,
             end,
             store_point,
-            backup,
+            backup: Pieces::new(Prefetched::new(backup)),
             _states: (rebuilt, store),
         })
     }
@@ -222,7 +223,7 @@ pub struct Replayed {
     end: Point,
     store_point: Option<Point>,
     // Each field must be dropped before the next one.
-    backup: Box<dyn Read + Send>,
+    backup: Pieces<Prefetched>,
     _states: (Rebuilt, Option<Rebuilt>),
 }
 

@@ -125,6 +125,14 @@ impl RedbEngine {
         Ok(RedbEngine { engines: Arc::new(Engines::open(directory, path, options, Mode::Plain)?) })
     }
 
+    /// Creates a database for data that is written in bulk, read once and deleted. Its writes fail on a full disk.
+    ///
+    /// # Errors
+    /// Same as [`RedbEngine::open`].
+    pub fn open_temporary(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
+        Ok(RedbEngine { engines: Arc::new(Engines::open(directory_of(path)?, path, options, Mode::Temporary)?) })
+    }
+
     /// Opens a stopped node's database and verifies every page and value in use. No background scrubbing, shrinking or
     /// migration takes place.
     ///

@@ -31,6 +31,8 @@ use crate::{
 
 /// Values of at least this size go to the value log.
 pub(crate) const LARGE_BYTES: usize = 1024;
+/// Likewise in a temporary database. It has no point reads to keep fast, and random puts rewrite far fewer pages.
+pub(crate) const TEMPORARY_LARGE_BYTES: usize = 128;
 /// Write size for segments.
 const WRITE_BYTES: usize = 256 << 10;
 /// A segment may grow to 1 / `SEGMENT_DIVISOR` times the value log's size, which limits the number of open files.
@@ -61,6 +63,8 @@ pub(crate) type Counts = BTreeMap<u32, u64>;
 pub(crate) struct ValueLog {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
+    /// The size from which values are appended.
+    pub(crate) large_bytes: usize,
     /// The segments that are not deleted.
     live: Mutex<Segments>,
     /// All segments that are open.
@@ -115,12 +119,12 @@ pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result
 impl ValueLog {
     /// If `database` is a symlink, the directory is next to its target, unless there are already segments next to the
     /// link.
-    pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> Result<ValueLog> {
+    pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path, large_bytes: usize) -> Result<ValueLog> {
         let target = if disk.list(&directory(database))?.is_empty() { disk.find(database)? } else { None };
         let directory = directory(target.as_deref().unwrap_or(database));
         let tail = Mutex::new(Tail { segment: None, is_unsynced: false, last_number: 0 });
         let (live, open, deleted, bytes, recent, starts, is_detached) = Default::default();
-        Ok(ValueLog { disk, directory, live, open, deleted, bytes, tail, recent, starts, is_detached })
+        Ok(ValueLog { disk, directory, large_bytes, live, open, deleted, bytes, tail, recent, starts, is_detached })
     }
 
     /// Opens the referenced segments. With `deletes_others`, deletes those that a crash has left behind.

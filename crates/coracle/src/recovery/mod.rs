@@ -23,8 +23,6 @@ pub(crate) mod internal {
     #[cfg(feature = "file-redb")]
     pub use coracle_storage_file::inspect::damaged_files;
 
-    #[cfg(feature = "file-redb")]
-    pub use super::salvage::Salvage;
     pub use super::{
         backup::StoredSnapshot,
         destination::{Destination, check_replaceable},
@@ -35,6 +33,8 @@ pub(crate) mod internal {
         staged::{SnapshotOrigin, StagedState},
         swap::DirectorySwap,
     };
+    #[cfg(feature = "file-redb")]
+    pub use super::{salvage::Salvage, staged::temporary_key_values};
 }
 
 use std::{

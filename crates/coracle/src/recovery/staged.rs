@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
-use coracle_core::{ClusterId, Entry, EntryBatch, Index, Term};
+use coracle_core::{ClusterId, Entry, EntryBatch, Index, Term, encoded_len};
 use coracle_storage::{MachineId, MachineKind, StateMachine, StorageError};
 use coracle_typed::{internal::Link, wire::Command};
 
@@ -16,6 +16,9 @@ use crate::{
     archive::{ARCHIVE_RECORD_FORMAT, Lineage},
     combined::is_created,
 };
+
+/// A state on disk buffers its changes until it is flushed, but a sync for each small segment would be slow.
+const UNFLUSHED_BYTES_MAX: usize = 16 << 20;
 
 /// The state machine and the log position that a snapshot was taken from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +40,8 @@ pub struct StagedState {
     machine: Box<dyn StateMachine>,
     /// Follows the applied entries.
     position: SnapshotOrigin,
+    /// The size of the entries since the last flush.
+    unflushed_bytes: usize,
 }
 
 impl StagedState {
@@ -52,7 +57,7 @@ impl StagedState {
         check_format(origin.format)?;
         Link::of(&*machine).inspect(|link| link.set_recovering());
         machine.install(origin.index, snapshot)?;
-        Ok(StagedState { machine, position: origin })
+        Ok(StagedState { machine, position: origin, unflushed_bytes: 0 })
     }
 
     /// Applies the entries that follow the state.
@@ -69,9 +74,16 @@ impl StagedState {
             return Err(StorageError::Invalid(why).into());
         }
         (self.position.index, self.position.term) = (last.last(), last.term());
-        // A state on disk buffers its changes until it is flushed.
-        self.machine.flush()?;
+        self.unflushed_bytes += encoded_len(entries);
+        if self.unflushed_bytes >= UNFLUSHED_BYTES_MAX {
+            self.flush()?;
+        }
         Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), RecoveryError> {
+        self.unflushed_bytes = 0;
+        Ok(self.machine.flush().map(drop)?)
     }
 
     /// Returns whether this is a typed state with a key-value store beside it.
@@ -96,6 +108,7 @@ impl StagedState {
 
     fn encode(&mut self, store: Option<&mut StagedState>) -> Result<Box<dyn Read + Send>, RecoveryError> {
         self.confirm_skips()?;
+        self.flush()?;
         let snapshot = BackupReader::new(self.machine.snapshot()?);
         let SnapshotOrigin { machine, cluster, index, term, format } = self.position.clone();
         let mut encoder = Encoder::default();
@@ -107,7 +120,10 @@ impl StagedState {
         let frame = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };
         let framed = Framed { snapshot: Some(snapshot), encoder, frame };
         Ok(match store {
-            Some(store) => Box::new(framed.chain(BackupReader::new(store.machine.snapshot()?))),
+            Some(store) => {
+                store.flush()?;
+                Box::new(framed.chain(BackupReader::new(store.machine.snapshot()?)))
+            }
             None => Box::new(framed),
         })
     }
@@ -121,6 +137,21 @@ impl StagedState {
         }
         Ok(())
     }
+}
+
+/// Creates an empty key-value state machine whose data is in `directory`.
+///
+/// # Errors
+/// Fails if the files cannot be created.
+#[cfg(feature = "file-redb")]
+pub fn temporary_key_values(directory: &std::path::Path) -> Result<Box<dyn StateMachine>, RecoveryError> {
+    use coracle_level::machine::{LevelMachine, LevelOptions};
+    use coracle_storage::KvEngine;
+    use coracle_storage_redb::{RedbEngine, RedbOptions};
+
+    let options = RedbOptions::with_budget(crate::memory::embedded_budget() as usize);
+    let kv = RedbEngine::open_temporary(&directory.join("state.redb"), options)?.kv(super::GROUP)?;
+    Ok(Box::new(LevelMachine::open(kv, LevelOptions::default())?))
 }
 
 /// Reads a snapshot as a backup's frames.

@@ -46,7 +46,8 @@ struct Size {
     rows: usize,
     bytes: usize,
     deletes: usize,
-    has_large: bool,
+    /// The longest value, including overwritten ones.
+    value_bytes_max: usize,
     /// Total size of the referenced values in the value log.
     separated: u64,
 }
@@ -75,9 +76,9 @@ impl Changes {
         self.size.deletes
     }
 
-    /// Returns whether any value was large enough for the value log, even if it has since been overwritten.
-    pub(crate) fn has_large_values(&self) -> bool {
-        self.size.has_large
+    /// Returns whether any value had at least `bytes`, even if it has since been overwritten.
+    pub(crate) fn has_values_of(&self, bytes: usize) -> bool {
+        self.size.value_bytes_max >= bytes
     }
 
     /// Returns the total size of the values that were moved to the value log.
@@ -115,7 +116,7 @@ impl Changes {
         self.row.push(SHARED);
         self.shared.push(large.clone());
         self.size.bytes += large.len() + size_of::<Bytes>();
-        self.size.has_large = true;
+        self.size.value_bytes_max = self.size.value_bytes_max.max(large.len());
         self.insert_row(key);
     }
 
@@ -212,7 +213,7 @@ impl Size {
     fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8], shared: &mut [Bytes]) {
         self.bytes -= old.and_then(shared_at).map_or(0, |at| mem::take(&mut shared[at]).len());
         self.rows += usize::from(old.is_none());
-        self.has_large |= new.len() > LARGE_BYTES;
+        self.value_bytes_max = self.value_bytes_max.max(new.len().saturating_sub(1));
         self.deletes += usize::from(new == [DELETED]);
         self.bytes = match old {
             Some(old) => self.bytes + new.len() - old.len(),
@@ -264,7 +265,7 @@ mod tests {
         let large = Bytes::from(vec![SHARED; LARGE_BYTES]);
         [b"a", b"b", b"a", b"c"].into_iter().for_each(|key| changes.set(key, Some(&large)));
         assert!(changes.iter().all(|(_, value)| value == Some(Stored::Inline(&large))));
-        assert!(changes.has_large_values() && (3 * LARGE_BYTES..4 * LARGE_BYTES).contains(&changes.bytes()));
+        assert!(changes.has_values_of(LARGE_BYTES) && (3 * LARGE_BYTES..4 * LARGE_BYTES).contains(&changes.bytes()));
         changes.set(b"a", None);
         changes.set(b"b", Some(&large.slice(..0)));
         assert!(changes.update(b"c", |old, _| old == Some(Some(Stored::Inline(&large)))));

@@ -41,7 +41,7 @@ use crate::{
         disk::{Disk, with_suffix},
     },
     row::{self, Stored},
-    value_log::{Segments, ValueLog},
+    value_log::{LARGE_BYTES, Segments, TEMPORARY_LARGE_BYTES, ValueLog},
 };
 
 /// Applied index of each group, with a checksum.
@@ -100,6 +100,8 @@ pub(crate) enum Mode {
     Plain,
     /// Creates new files with page checksums.
     Checksums,
+    /// Likewise, but keeps most values in the value log, and does not wait for space.
+    Temporary,
     /// Verifies every page that is in use, and never rewrites the file.
     Inspect,
 }
@@ -169,8 +171,11 @@ impl Database {
         if found.is_none() {
             // Create the database under another name. After a power cut, a file with the final name is always complete.
             let new = with_suffix(path, ".new");
-            FileCopy::create(Backing::new(disk.create(&new)?, mode == Mode::Checksums), new.display().to_string())?
-                .close()?;
+            FileCopy::create(
+                Backing::new(disk.create(&new)?, matches!(mode, Mode::Checksums | Mode::Temporary)),
+                new.display().to_string(),
+            )?
+            .close()?;
             disk.rename(&new, path)?;
         }
         let file = disk.open(path)?;
@@ -193,7 +198,8 @@ impl Database {
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
         let (replaced, turnstile, sizes) = Default::default();
         let writer = Mutex::new(Writer { is_intact: true, ..Writer::default() });
-        let values = ValueLog::new(disk.clone(), path)?;
+        let large_bytes = if mode == Mode::Temporary { TEMPORARY_LARGE_BYTES } else { LARGE_BYTES };
+        let values = ValueLog::new(disk.clone(), path, large_bytes)?;
         let database = Database { place, cache_bytes, disk, space, values, file, replaced, turnstile, writer, sizes };
         database
             .check_format()

@@ -9,7 +9,7 @@ use super::{GROUPS, Part, Writer, pack::write_rows};
 use crate::{
     internal::probes,
     row::{self, Changed, Pointer, Stored},
-    value_log::{LARGE_BYTES, Segments, ValueLog},
+    value_log::{Segments, ValueLog},
 };
 
 /// Number of changes that are mirrored into a database copy at once.
@@ -62,7 +62,7 @@ impl Transaction<'_> {
         segment_bytes: u64,
     ) -> Result<Option<(Vec<Changed<'a>>, Segments)>, redb::Error> {
         let large = |(key, value): &Changed<'a>| match value {
-            Some(Stored::Inline(value)) if value.len() >= LARGE_BYTES => Some((*key, *value)),
+            Some(Stored::Inline(value)) if value.len() >= self.values.large_bytes => Some((*key, *value)),
             _ => None,
         };
         let mut rows: Vec<_> = rows.collect();

@@ -161,7 +161,7 @@ impl Shared {
         earlier: &[Arc<Changes>],
         changes: &mut Arc<Changes>,
     ) -> std::result::Result<(), redb::Error> {
-        if !changes.has_large_values() {
+        if !changes.has_values_of(self.database.values.large_bytes) {
             return Ok(());
         }
         let mut rows = changes.iter().collect::<Vec<_>>();
@@ -194,7 +194,7 @@ impl Shared {
         let buffers: Vec<_> = layers.frozen.range(layers.journaled..).map(|(changes, _)| changes.clone()).collect();
         let rows: usize = buffers.iter().map(|changes| changes.rows()).sum();
         // The journal holds only pointers to large values, so skipping it saves less.
-        let has_large = buffers.iter().any(|changes| changes.has_large_values());
+        let has_large = buffers.iter().any(|changes| changes.has_values_of(self.database.values.large_bytes));
         let small_rows = if has_large { self.pacing.merge_rows } else { self.pacing.small_rows() };
         let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= small_rows as u64;
         // After a crash, older changes in the journal would hide newer ones in the rows.

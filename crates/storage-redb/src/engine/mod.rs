@@ -107,6 +107,9 @@ impl Engine {
         }
         let database = Database::open(Arc::new(FileSystem(dir.clone())), path, options.cache_bytes, mode)?;
         let mut engine = Engine::with_database(database, path.to_owned(), (options, Pacing::default()))?;
+        if mode == Mode::Temporary {
+            engine.shared.space.close();
+        }
         if mode != Mode::Inspect {
             engine.spawn("coracle-scrub", Shared::maintain)?;
         }

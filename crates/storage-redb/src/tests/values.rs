@@ -559,3 +559,17 @@ proptest! {
         prop_assert!(journal::decode(b"key", &chunk).is_none_or(|changes| changes.count() <= bytes.len() / 2));
     }
 }
+
+#[test]
+fn temporary_database_keeps_medium_values_in_the_value_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("state.redb");
+    let kv = RedbEngine::open_temporary(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
+    let key = |number: u32| number.to_be_bytes().to_vec();
+    let value = |number: u32| vec![number as u8; number as usize];
+    kv.write((100..400).map(|number| KvOp::Put(key(number).into(), value(number).into())).collect(), Index(1)).unwrap();
+    kv.flush().unwrap();
+    let segments = fs::read_dir(directory.path().join("state.redb.values")).unwrap();
+    assert_eq!(segments.map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>(), (128..400).sum::<u64>());
+    assert!((100..400).all(|number| kv.get(&key(number)).unwrap().unwrap() == value(number)));
+}

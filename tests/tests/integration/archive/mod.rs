@@ -103,8 +103,9 @@ fn shared_folder_restores_the_running_clusters_keys_and_verifies_each_timeline()
 
     let (stopped, id, broken) = other;
     drop((cluster, stopped));
-    for run in fs::read_dir(folder.path().join(id).join("1").join(&broken)).unwrap() {
-        let files = fs::read_dir(run.unwrap().path()).unwrap().map(|file| file.unwrap().path());
+    let entries = fs::read_dir(folder.path().join(id).join("1").join(&broken)).unwrap();
+    for run in entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()) {
+        let files = fs::read_dir(run).unwrap().map(|file| file.unwrap().path());
         files.filter(|file| text(file).ends_with(".base")).for_each(|file| fs::remove_file(file).unwrap());
     }
     coracle(["archive", "verify", &archive]).expect(65).stderr_has(&[&broken, "--timeline"]);
