@@ -18,7 +18,7 @@ use super::{problems, space, upgrade};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    node_state::{id, name, problems_of_older_node, role, with_details, with_diagnosis, with_problems},
+    node_state::{id, label, name, problems_of_older_node, role, with_details, with_diagnosis, with_problems},
     out, text,
 };
 
@@ -160,7 +160,7 @@ fn time(ms: u64) -> SystemTime {
 fn timing(view: &NodeView, details: &Details) -> Option<String> {
     let Diagnosis { sync_time_us, peers, .. } = details.diagnosis.as_ref()?;
     let peers = peers.iter().map(|peer| {
-        let name = name(&details.node, peer.node_id).map_or_else(|| id(peer.node_id), str::to_owned);
+        let name = label(&details.node, peer.node_id);
         let skew = peer.clock_skew_us.map(|skew| format!(", clock {:+} ms", skew / 1000)).unwrap_or_default();
         format!("; {name}: round trip {:.1} ms{skew}", peer.round_trip_us as f64 / 1e3)
     });

@@ -11,7 +11,7 @@ use coracle::{
 };
 use tokio::time::sleep;
 
-use super::LocalNode;
+use super::{LocalNode, node_state};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The problems that are a lack of progress, so that no event logs them.
@@ -62,10 +62,10 @@ impl LocalNode {
             diagnosis.extend([self.settings.completeness.problem()]);
         }
         for problem in &mut diagnosis.problems {
-            if let Some(member) = problem.member
-                && let Some(name) = self.name_of(member).filter(|name| !name.is_empty())
-            {
-                problem.cause = problem.cause.replace(&member.to_string(), &name);
+            if let Some(member) = problem.member {
+                let notes = self.monitor.notes.borrow();
+                let label = node_state::label_among(notes.names.iter().map(|(id, name)| (*id, &name[..])), member.0);
+                problem.cause = problem.cause.replace(&member.to_string(), &label);
             }
         }
         diagnosis

@@ -107,6 +107,7 @@ impl LocalNode {
     }
 
     /// Returns a member's name, once this node has learned it.
+    #[cfg(feature = "etcd")]
     pub(crate) fn name_of(&self, member: NodeId) -> Option<String> {
         self.monitor.notes.borrow().names.get(&member.0).cloned()
     }

@@ -31,6 +31,21 @@ pub fn name(details: &pb::NodeDetails, member: u64) -> Option<&str> {
     details.members.iter().find(|named| named.node_id == member).map(|named| &named.name[..])
 }
 
+/// Returns a member's name for a message, or its ID if the name is unknown.
+pub fn label(details: &pb::NodeDetails, member: u64) -> String {
+    let names = details.members.iter().map(|named| (named.node_id, &named.name[..]));
+    label_among(names, member)
+}
+
+/// Adds the start of the ID to a name that several members share, as nodes on one host do by default.
+pub(crate) fn label_among<'a>(names: impl Iterator<Item = (u64, &'a str)> + Clone, member: u64) -> String {
+    match names.clone().find(|(named, name)| *named == member && !name.is_empty()) {
+        None => id(member),
+        Some((_, name)) if names.filter(|(_, other)| *other == name).count() == 1 => name.to_owned(),
+        Some((_, name)) => format!("{name} {}", &id(member)[..4]),
+    }
+}
+
 /// Describes a node's problem, if it has one that its role does not reveal.
 pub fn problem(status: &StatusResponse) -> Option<String> {
     match (status.stopped.as_str(), status.damaged_entries) {
@@ -79,8 +94,7 @@ pub fn problems_of_older_node(
         if matches!(&*voter.state, "leading" | "replicating") {
             list.healthy_voters += 1;
         } else {
-            let name = name(details, voter.node_id).map_or_else(|| id(voter.node_id), str::to_owned);
-            let cause = format!("{name} is {}", voter.state);
+            let cause = format!("{} is {}", label(details, voter.node_id), voter.state);
             list.problems.push(pb::Problem { member: Some(voter.node_id), ..unknown(false, cause) });
         }
     }
