@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use coracle::level::{Error, Result, auth::UserId};
+use coracle::{
+    BootstrapControl,
+    level::{Error, Result, auth::UserId},
+};
 use parking_lot::Mutex;
 use tonic::codegen::http::{
     HeaderMap, HeaderValue,
@@ -18,6 +21,8 @@ use crate::{
 pub(super) struct Connection {
     /// The node, once it has started.
     pub(super) served: Arc<OnceLock<Served>>,
+    /// The node's progress until then.
+    pub(super) bootstrap: BootstrapControl,
     pub(super) activity: Activity,
     peer: Peer,
     /// The last authenticated client with its header, cached because password checks are expensive.
@@ -25,8 +30,13 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(served: Arc<OnceLock<Served>>, peer: Peer, activity: Activity) -> Connection {
-        Connection { served, activity, peer, latest: Mutex::default() }
+    pub(super) fn new(
+        served: Arc<OnceLock<Served>>,
+        bootstrap: BootstrapControl,
+        peer: Peer,
+        activity: Activity,
+    ) -> Connection {
+        Connection { served, bootstrap, activity, peer, latest: Mutex::default() }
     }
 
     /// Authenticates the client as the other ports do.

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use coracle::BootstrapControl;
 use coracle_listener::{Slots, cpu::Scheduler};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -51,12 +52,14 @@ impl HttpPort {
         security: &PortSecurity,
         hides_keys: bool,
         connections_max: usize,
+        control: &BootstrapControl,
     ) -> HttpPort {
         let served = Arc::new(OnceLock::new());
         let security = security.with_protocols(&[b"http/1.1"]);
         // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
         let slots = Slots::new("HTTP", connections_max.min(CONNECTIONS_MAX), Duration::ZERO);
-        let task = ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), stop));
+        let task =
+            ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), control.clone(), stop));
         HttpPort { served, hides_keys, task }
     }
 
@@ -91,6 +94,7 @@ async fn serve(
     slots: Slots,
     security: PortSecurity,
     served: Arc<OnceLock<Served>>,
+    control: BootstrapControl,
     stop: impl Future<Output = ()>,
 ) {
     let mut protocol = http1::Builder::new();
@@ -99,7 +103,7 @@ async fn serve(
         let (socket, peer) = security.accept("HTTP", stream);
         let activity = Activity::new(peer.account.clone());
         let account = peer.account.clone();
-        let connection = Arc::new(Connection::new(Arc::clone(&served), peer, activity.clone()));
+        let connection = Arc::new(Connection::new(Arc::clone(&served), control.clone(), peer, activity.clone()));
         let service = service_fn(move |request: http::Request<Incoming>| {
             let (connection, (head, _)) = (Arc::clone(&connection), request.into_parts());
             async move {

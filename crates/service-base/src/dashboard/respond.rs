@@ -53,15 +53,20 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
             let rejection = text(StatusCode::METHOD_NOT_ALLOWED, "this port only accepts GET requests");
             with_header(rejection, ALLOW, "GET, HEAD")
         }
-        (Some(check), _) => health(check, served),
+        (Some(check), _) => health(check, connection),
         (None, Some(served)) => show(connection, served, head).await.unwrap_or_else(|error| from_error(&error)),
         // The browser reloads until the page is available.
-        (None, None) => with_header(text(StatusCode::SERVICE_UNAVAILABLE, NO_CLUSTER), REFRESH, "2"),
+        (None, None) => with_header(text(StatusCode::SERVICE_UNAVAILABLE, not_started(connection)), REFRESH, "2"),
     };
     for (name, value) in HEADERS {
         response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
     response
+}
+
+/// Returns why the node is not being served yet. A member that restarts only has to open its data.
+fn not_started(connection: &Connection) -> &'static str {
+    if connection.bootstrap.is_waiting() { NO_CLUSTER } else { "this node is starting" }
 }
 
 const NO_CLUSTER: &str = "this node has not joined a cluster yet; run `coracle bootstrap` to see which peers it is waiting for, or check its log";
@@ -94,12 +99,13 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
 }
 
 /// Returns whether the node is alive, ready for requests, or the leader.
-fn health(check: &str, served: Option<&Served>) -> Response {
+fn health(check: &str, connection: &Connection) -> Response {
+    let served = connection.served.get();
     let node = served.map(|served| served.local.status());
     let is_shutting_down = served.is_some_and(|served| !served.local.node.is_running());
     let problem = match (check, node) {
         ("live", node) => node.map(|node| node.stopped).filter(|reason| !reason.is_empty()),
-        ("ready" | "leader", None) => Some(NO_CLUSTER.to_owned()),
+        ("ready" | "leader", None) => Some(not_started(connection).to_owned()),
         ("leader", Some(_)) if is_shutting_down => Some("this node is shutting down".to_owned()),
         ("ready", Some(_)) => served.and_then(|served| served.local.details().not_ready),
         ("leader", Some(node)) => (node.role() != Role::Leader).then(|| "this node is not the leader".to_owned()),

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle::{
-    Node,
+    BootstrapControl, Node,
     level::{
         Level, MemoryKv, Step,
         auth::{UserChange, UserCommand, UserRole},
@@ -38,7 +38,10 @@ struct Port {
 
 async fn open() -> (SocketAddr, HttpPort) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    (listener.local_addr().unwrap(), HttpPort::open(listener, &PortSecurity::plaintext(false), false, 20))
+    (
+        listener.local_addr().unwrap(),
+        HttpPort::open(listener, &PortSecurity::plaintext(false), false, 20, &BootstrapControl::default()),
+    )
 }
 
 /// Opens a port that shows a new node and this store's keys.
@@ -91,7 +94,9 @@ async fn health_checks_show_the_state_of_the_node_without_a_login() {
     let (starting, _port) = open().await;
     assert_status(&get(starting, "/health/live", "").await, 200);
     for path in ["/health/ready", "/health/leader", "/", "/metrics"] {
-        assert_status(&get(starting, path, "").await, 503);
+        let response = get(starting, path, "").await;
+        assert_status(&response, 503);
+        assert!(response.ends_with("this node is starting\n"), "{response}");
     }
 
     let (port, node, access) = serve("/memory/9701", &Arc::new(MemoryKv::new())).await;

@@ -274,7 +274,8 @@ impl Builder {
             }),
             #[cfg(feature = "redis")]
             redis_settings: self.redis.clone(),
-            http: take(Port::Http).map(|listener| HttpPort::open(listener, security, hides_keys, connections_max)),
+            http: take(Port::Http)
+                .map(|listener| HttpPort::open(listener, security, hides_keys, connections_max, &control)),
             addresses,
             control,
             advertised: self.advertised,
