@@ -1,17 +1,14 @@
 //! Lists keys as folders. A subfolder costs one seek, however many keys it contains.
 
-use std::{ops::Bound, time::Duration};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle::level::{
     KeyRange, ReadAt, Result,
     auth::{User, UserRole},
-    history::{RangePage, RangeQuery, Record},
     procedure::{RESERVED, SPACES, is_client_key},
-    store::{Kv, ReadRequest, ScanSpec},
+    store::{Kv, ScanSpec},
 };
-#[cfg(feature = "redis")]
-use coracle_redis::copy::Row;
 use serde_json::{Value as Json, json};
 
 use super::{
@@ -44,9 +41,9 @@ pub(super) async fn list(feed: &Feed, caller: &Caller, query: &Query) -> Result<
                 cursor = end_of(folder);
             } else {
                 cursor = [&key[..], &[0]].concat().into();
-                if let Some((record, ttl)) = read(&*kv, key).await? {
+                if let Some((record, ttl)) = keys::read(&*kv, key).await? {
                     read_bytes += record.value.value.len();
-                    entries.push(describe(&record, ttl));
+                    entries.push(keys::describe(&record, ttl));
                 }
             }
         }
@@ -92,31 +89,6 @@ fn subfolder(key: &[u8], prefix_len: usize) -> Option<&[u8]> {
 fn end_of(folder: &[u8]) -> Bytes {
     let Bound::Excluded(end) = KeyRange::prefix(folder).to else { unreachable!("a folder ends with a separator") };
     end
-}
-
-/// Reads a key and its TTL. Returns `None` if the key has just been deleted.
-async fn read(kv: &dyn Kv, key: Bytes) -> Result<Option<(Record, Option<Duration>)>> {
-    let range = ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::key(&key))));
-    let mut page: RangePage = kv.lookup(ReadAt::Stale, range).await?.value.try_into()?;
-    let mut ttls: Vec<Option<Option<Duration>>> =
-        kv.lookup(ReadAt::Stale, ReadRequest::TimesToLive(vec![key])).await?.value.try_into()?;
-    Ok(page.records.pop().zip(ttls.pop().flatten()))
-}
-
-fn describe(Record { key, value, lease }: &Record, ttl: Option<Duration>) -> Json {
-    let string = || json!({ "type": "string", "value": keys::preview(&value.value), "bytes": value.value.len() });
-    #[cfg(not(feature = "redis"))]
-    let mut entry = string();
-    #[cfg(feature = "redis")]
-    let mut entry = match Row::of(key, &value.value) {
-        Row::Head(collection) => json!({ "type": collection.type_name(), "length": collection.length() }),
-        _ => string(),
-    };
-    entry["key"] = text::line(key).into();
-    entry["ttl_seconds"] = ttl.map(|ttl| ttl.as_secs_f64()).into();
-    // JavaScript numbers cannot hold every 64-bit ID.
-    entry["lease"] = lease.map(|lease| lease.to_string()).into();
-    entry
 }
 
 #[cfg(test)]

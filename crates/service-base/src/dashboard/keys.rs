@@ -1,12 +1,16 @@
 //! Keys and values for the dashboard, in the CLI's notation.
 
-use std::ops::Bound;
+use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle::level::{
     Error, KeyRange, ReadAt, Result, Revision,
-    store::{Kv, ScanSpec},
+    history::{RangePage, RangeQuery, Record},
+    procedure::is_client_key,
+    store::{Kv, ReadRequest, ScanSpec},
 };
+#[cfg(feature = "redis")]
+use coracle_redis::copy::Row;
 use serde_json::{Value as Json, json};
 use url::form_urlencoded;
 
@@ -55,28 +59,54 @@ pub(super) async fn page(kv: &dyn Kv, range: &KeyRange) -> Result<(Revision, Jso
     Ok((read.revision, json!({ "keys": keys, "more": read.value.more, "revision": read.revision.0 })))
 }
 
-/// Returns a key's value and revisions. Reads this node's local state.
+/// Returns a key's entry with its value and revisions. Reads this node's local state.
 pub(super) async fn value(kv: &dyn Kv, query: &Query) -> Result<Json> {
     let missing = || Error::Protocol("missing query parameter \"key\"".to_owned());
     let key = query.bytes("key").ok_or_else(missing)?;
     let name = text::line(&key);
-    let read = kv.get_many(ReadAt::Stale, vec![key]).await?;
-    Ok(match read.value.into_iter().flatten().next() {
-        None => json!({ "key": name, "value": null }),
-        Some(found) => json!({
-            "key": name,
-            "value": text::json(beginning(&found.value, VALUE_BYTES_MAX)),
-            "is_complete": found.value.len() <= VALUE_BYTES_MAX,
-            "bytes": found.value.len(),
-            "created": found.created.0,
-            "modified": found.modified.0,
-            "version": found.version,
-        }),
-    })
+    let Some((record, ttl)) = read(kv, key).await?.filter(|(record, _)| is_client_key(&record.key)) else {
+        return Ok(json!({ "key": name, "value": null }));
+    };
+    let mut entry = describe(&record, ttl);
+    let found = record.value;
+    if entry["type"] == "string" {
+        entry["value"] = text::line(beginning(&found.value, VALUE_BYTES_MAX)).into();
+        entry["is_complete"] = (found.value.len() <= VALUE_BYTES_MAX).into();
+    }
+    entry["created"] = found.created.0.into();
+    entry["modified"] = found.modified.0.into();
+    entry["version"] = found.version.into();
+    Ok(entry)
+}
+
+/// Reads a key and its TTL. Returns `None` if the key has just been deleted.
+pub(super) async fn read(kv: &dyn Kv, key: Bytes) -> Result<Option<(Record, Option<Duration>)>> {
+    let range = ReadRequest::Range(Box::new(RangeQuery::new(KeyRange::key(&key))));
+    let mut page: RangePage = kv.lookup(ReadAt::Stale, range).await?.value.try_into()?;
+    let mut ttls: Vec<Option<Option<Duration>>> =
+        kv.lookup(ReadAt::Stale, ReadRequest::TimesToLive(vec![key])).await?.value.try_into()?;
+    Ok(page.records.pop().zip(ttls.pop().flatten()))
+}
+
+/// Returns a key's entry in a folder.
+pub(super) fn describe(Record { key, value, lease }: &Record, ttl: Option<Duration>) -> Json {
+    let string = || json!({ "type": "string", "value": preview(&value.value), "bytes": value.value.len() });
+    #[cfg(not(feature = "redis"))]
+    let mut entry = string();
+    #[cfg(feature = "redis")]
+    let mut entry = match Row::of(key, &value.value) {
+        Row::Head(collection) => json!({ "type": collection.type_name(), "length": collection.length() }),
+        _ => string(),
+    };
+    entry["key"] = text::line(key).into();
+    entry["ttl_seconds"] = ttl.map(|ttl| ttl.as_secs_f64()).into();
+    // JavaScript numbers cannot hold every 64-bit ID.
+    entry["lease"] = lease.map(|lease| lease.to_string()).into();
+    entry
 }
 
 /// Returns a value preview for the key list.
-pub(super) fn preview(value: &[u8]) -> String {
+fn preview(value: &[u8]) -> String {
     text::line(beginning(value, PREVIEW_BYTES_MAX))
 }
 

@@ -4,10 +4,12 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use coracle::{
+    ProblemKind,
     client::pb::Role,
     level::{Error, Result, auth::UserId},
 };
 use http_body::Body as HttpBody;
+use serde_json::Value as Json;
 use tonic::{
     body::Body,
     codegen::http::{
@@ -54,7 +56,7 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
             with_header(rejection, ALLOW, "GET, HEAD")
         }
         (Some(check), _) => health(check, connection),
-        (None, Some(served)) => show(connection, served, head).await.unwrap_or_else(|error| from_error(&error)),
+        (None, Some(served)) => show(connection, served, head).await.unwrap_or_else(|error| from_error(&error, head)),
         // The browser reloads until the page is available.
         (None, None) => with_header(text(StatusCode::SERVICE_UNAVAILABLE, not_started(connection)), REFRESH, "2"),
     };
@@ -77,7 +79,10 @@ const KEYS_HIDDEN: &str =
 async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<Response> {
     let caller = connection.log_in(served, &head.headers).await?;
     let query = Query::new(head.uri.query().unwrap_or_default());
-    let wants_keys = matches!(head.uri.path(), "/key" | "/folder") || query.range().is_some();
+    let wants_keys = match head.uri.path() {
+        "/events" => query.range().is_some(),
+        path => matches!(path, "/key" | "/folder"),
+    };
     if wants_keys && served.hides_keys && caller.user()?.id == UserId::ANYONE {
         return Err(Error::PermissionDenied(KEYS_HIDDEN.to_owned()));
     }
@@ -89,13 +94,21 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
             let clients = caller.user()?.is_admin().then(|| node_state::clients(&served.local.heaviest_clients()));
             with_type("application/json", printable(clients.unwrap_or_default()))
         }
-        "/key" => with_type("application/json", printable(keys::value(&*caller.kv(), &query).await?)),
-        "/folder" => with_type("application/json", printable(folder::list(&served.feed, &caller, &query).await?)),
+        "/key" => stale_read(served, keys::value(&*caller.kv(), &query).await?),
+        "/folder" => stale_read(served, folder::list(&served.feed, &caller, &query).await?),
         path => match page::file(path) {
             Some((kind, content)) => with_type(kind, content.to_owned()),
             None => text(StatusCode::NOT_FOUND, "page not found; the dashboard is at /"),
         },
     })
+}
+
+/// Responds with keys from this node's state. `outdated` is the reason, if any, why the cluster's may differ.
+fn stale_read(served: &Served, mut read: Json) -> Response {
+    let mut problems = served.local.problems().problems.into_iter();
+    let problem = problems.find(|problem| problem.is_critical || problem.kind == ProblemKind::Behind.as_str());
+    read["outdated"] = problem.map(|problem| problem.cause).into();
+    with_type("application/json", printable(read))
 }
 
 /// Returns whether the node is alive, ready for requests, or the leader.
@@ -118,8 +131,10 @@ fn health(check: &str, connection: &Connection) -> Response {
 }
 
 /// Converts a store or authentication error to a response.
-fn from_error(error: &Error) -> Response {
+fn from_error(error: &Error, head: &Parts) -> Response {
     let status = match error {
+        // With a challenge, the browser would suspend the page's request for a login form, and hide the reason.
+        Error::Unauthenticated(_) if head.headers.contains_key("x-requested-with") => StatusCode::UNAUTHORIZED,
         Error::Unauthenticated(_) => {
             let response = text(StatusCode::UNAUTHORIZED, &error.to_string());
             return with_header(response, WWW_AUTHENTICATE, "Basic realm=\"coracle\", charset=\"UTF-8\"");

@@ -1,6 +1,7 @@
 // The users and connections that load this node most. Only admins see them.
 
 import { byId, element, formatBytes, formatCount, formatNumber, keepChildren, setText } from "./dom.js";
+import { get } from "./request.js";
 
 /**
  * @typedef {object} Client A connection, or the sum over a user's connections if it has no address.
@@ -48,9 +49,8 @@ function show(clients) {
 /** Updates the table for as long as the page is visible. */
 export async function followClients() {
   if (!document.hidden) {
-    // Unlike a relative URL, this omits any credentials in the page's address, which `fetch` rejects.
-    const response = fetch(new URL("clients", location.origin + location.pathname));
-    show(await response.then((answer) => answer.json()).catch(() => null));
+    const clients = await get("clients");
+    show(clients?.error === undefined ? clients : null);
   }
   setTimeout(followClients, INTERVAL_MS);
 }

@@ -1,64 +1,84 @@
 // The key browser. Keys and values are escaped as in the CLI: \xNN is the byte with that number.
 
-import { byId, element, formatBytes, formatCount, formatDuration, keepChildren, setAttribute, setText, showFacts } from "./dom.js";
+import { byId, element, formatCount, keepChildren, setAttribute, setText } from "./dom.js";
+import { moveTo, place } from "./place.js";
+import { get } from "./request.js";
+import { lengthOf, showValue, ttlOf } from "./value.js";
 
 /** Milliseconds between the last keystroke and the search. */
 const SEARCH_AFTER = 200;
 const REFRESH_INTERVAL = 1000;
-const REQUEST_TIMEOUT = 10_000;
-/** What each Redis type contains, in singular and plural, and the command that reads it. */
-const COLLECTIONS = {
-  hash: [["field"], "HSCAN"],
-  list: [["element"], "LRANGE"],
-  set: [["member"], "SSCAN"],
-  zset: [["member"], "ZRANGE"],
-  stream: [["entry", "entries"], "XRANGE"],
-};
 
-let prefix = "";
-/** First key of each page after the first, up to the current page. */
-let pages = [];
 let shown = { entries: [] };
-let timer = null;
-/** Counts requests, so that a late response cannot replace a newer one. */
-let requests = 0;
+let queue = Promise.resolve();
 let isInView = false;
 
-/** Returns a route's JSON, or an object with an `error`. */
-async function get(route, parameters) {
-  try {
-    const options = { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT) };
-    // Unlike a relative URL, this omits any credentials in the page's address, which `fetch` rejects.
-    const response = await fetch(new URL(`${route}?${new URLSearchParams(parameters)}`, location.origin + location.pathname), options);
-    return response.ok ? await response.json() : { error: await response.text() };
-  } catch {
-    return { error: "The node is not responding." };
-  }
+/** Runs a step after the earlier ones, so that each press of a button starts from the page that the last one loaded. */
+function enqueue(step) {
+  queue = queue.then(step).catch(reportError);
+  return queue;
 }
 
-async function refresh() {
-  clearTimeout(timer);
-  if (requests === 0 || (isInView && !document.hidden)) {
-    const request = ++requests;
-    const page = await get("folder", { prefix, from: pages.at(-1) ?? "" });
-    if (request !== requests) return;
-    shown = { entries: [], ...page };
-    show();
-  }
-  clearTimeout(timer);
-  timer = setTimeout(refresh, REFRESH_INTERVAL);
+const getPage = () => get("folder", { prefix: place.prefix, from: place.from });
+const idOf = ({ key, type }) => `${type} ${key}`;
+
+/** Replaces the rows. */
+async function load() {
+  shown = { entries: [], ...(await getPage()) };
+  show();
 }
 
-function open(newPrefix, newPages = []) {
-  [prefix, pages] = [newPrefix, newPages];
-  byId("key-search").value = prefix;
-  byId("key-next").disabled = true;
+/** Updates the rows. Unless they may move, new keys wait for the Refresh button, except at the end of the list. */
+async function update(mayMove) {
+  const page = await getPage();
+  const { entries = [] } = page;
+  const keepsPlaces = shown.entries.every((entry, at) => at < entries.length && idOf(entry) === idOf(entries[at]));
+  if (page.isUnanswered && shown.entries.length > 0) {
+    shown.outdated = "the node is not responding";
+  } else if (mayMove || page.error || keepsPlaces) {
+    shown = { entries, ...page };
+  } else {
+    const current = new Map(entries.map((entry) => [idOf(entry), entry]));
+    const rows = shown.entries.map((entry) => current.get(idOf(entry)) ?? { key: entry.key, type: entry.type, isGone: true });
+    shown = { entries: rows, next: shown.next, outdated: page.outdated, hasChanged: true };
+  }
+  show();
+}
+
+async function keepUpdating() {
+  if (isInView && !document.hidden) await enqueue(() => update(false));
+  setTimeout(keepUpdating, REFRESH_INTERVAL);
+}
+
+async function go(change) {
+  moveTo(change);
+  await load();
   byId("key-list").scrollTop = 0;
-  refresh();
+}
+
+const firstPage = (prefix) => go({ prefix, page: 1, from: "", earlier: [] });
+
+function nextPage() {
+  const { page, from, earlier } = place;
+  return shown.next && go({ page: page + 1, from: shown.next, earlier: [...earlier, from] });
+}
+
+function previousPage() {
+  const { prefix, page, earlier } = place;
+  if (earlier.length > 0) return go({ page: page - 1, from: earlier.at(-1), earlier: earlier.slice(0, -1) });
+  return page > 1 && firstPage(prefix);
+}
+
+async function openFolder(folder) {
+  byId("key-search").value = folder;
+  await enqueue(() => firstPage(folder));
+  // The folder's row is gone, and has taken the focus with it.
+  if (document.activeElement === document.body) byId("key-path").lastChild.focus({ preventScroll: true });
 }
 
 /** Returns the folders that lead to the prefix, starting at the root. `folder.rs` defines the separators. */
 function path() {
+  const { prefix } = place;
   const separators = prefix.matchAll(prefix.startsWith("!") ? /[/:]|(?<!!)!/g : /[/:]/g);
   return ["", ...[...separators].filter(({ index }) => index > 0).map(({ index }) => prefix.slice(0, index + 1))];
 }
@@ -71,24 +91,30 @@ function databaseName(folder) {
 }
 
 function show() {
-  const { entries, next, error } = shown;
+  const { entries, next, error, outdated, hasChanged } = shown;
   const folders = path();
   const createCrumb = (folder) => {
     const name = folder ? (databaseName(folder) ?? folder.slice(folders[folders.indexOf(folder) - 1].length)) : "All keys";
-    return element("button", { type: "button", click: () => open(folder) }, name);
+    return element("button", { type: "button", click: () => openFolder(folder) }, name);
   };
   keepChildren(byId("key-path"), folders, (folder) => folder, createCrumb, () => {});
-  keepChildren(byId("keys"), entries, ({ key, type }) => `${type} ${key}`, createRow, (row, entry) => updateRow(row, entry, folders.at(-1)));
+  keepChildren(byId("keys"), entries, idOf, createRow, (row, entry) => updateRow(row, entry, folders.at(-1)));
   const subfolders = entries.filter(({ type }) => type === "folder").length;
   const counts = [[subfolders, "folder"], [entries.length - subfolders, "key"]].filter(([count]) => count > 0);
   const contents = counts.map(([count, noun]) => formatCount(count, noun)).join(", ") || "No keys";
-  setText(byId("key-state"), error ?? (next || pages.length > 0 ? `Page ${pages.length + 1}: ${contents}` : contents));
-  byId("key-next").disabled = !next;
-  byId("key-previous").disabled = pages.length === 0;
+  const summary = error ? "" : hasChanged ? "The list has changed" : contents;
+  setText(byId("key-state"), [(next || place.page > 1) && `Page ${place.page}`, summary].filter(Boolean).join(": "));
+  setText(byId("key-note"), error ?? (outdated ? `Keys, values and TTLs may be out of date: ${outdated}.` : ""));
+  byId("keys").classList.toggle("outdated", Boolean(outdated));
+  setText(byId("key-previous"), place.page > 2 && place.earlier.length === 0 ? "First" : "Previous");
+  // A button with the `disabled` attribute would lose the focus.
+  setAttribute(byId("key-refresh"), "aria-disabled", !hasChanged);
+  setAttribute(byId("key-previous"), "aria-disabled", place.page === 1);
+  setAttribute(byId("key-next"), "aria-disabled", !next);
 }
 
 function createRow({ key, type }) {
-  const click = () => (type === "folder" ? open(key) : showValue(shown.entries.find((entry) => entry.key === key)));
+  const click = () => (type === "folder" ? openFolder(key) : showValue(key));
   return element(
     "tr",
     { "data-type": type },
@@ -98,15 +124,13 @@ function createRow({ key, type }) {
   );
 }
 
-const lengthOf = ({ type, length }) => (length == null ? "" : formatCount(length, ...COLLECTIONS[type][0]));
-const ttlOf = ({ ttl_seconds: ttl }) => (ttl == null ? "" : formatDuration(ttl));
-
 function updateRow(row, entry, folder) {
   const [name, , content, ttl, lease] = row.children;
   // A typed prefix may spell the folder with other escapes than the node does.
   const relative = entry.key.startsWith(folder) && entry.key.slice(folder.length);
   setText(name.firstChild, (entry.type === "folder" && databaseName(entry.key)) || relative || entry.key || "(empty)");
-  const value = entry.value ?? lengthOf(entry);
+  const value = entry.isGone ? "no longer on this page" : (entry.value ?? lengthOf(entry));
+  row.classList.toggle("gone", Boolean(entry.isGone));
   row.classList.toggle("changed", content.textContent !== value && content.textContent !== "");
   setText(content, value);
   setText(ttl, ttlOf(entry));
@@ -114,41 +138,21 @@ function updateRow(row, entry, folder) {
   setAttribute(lease, "title", entry.lease ?? "");
 }
 
-function noteOn(found, collection) {
-  if (found.value == null) return found.error ?? "The key no longer exists.";
-  if (collection) return `To read its contents, use ${collection[1]} on the Redis port.`;
-  return found.is_complete ? "" : "The value is truncated.";
-}
-
-async function showValue(entry) {
-  const [found, collection] = [await get("key", { key: entry.key }), COLLECTIONS[entry.type]];
-  setText(byId("value-title"), entry.key || "(empty)");
-  showFacts(byId("value-facts"), [
-    ["Type", entry.type],
-    ["Size", collection ? lengthOf(entry) : formatBytes(found.bytes ?? entry.bytes)],
-    ["TTL", ttlOf(entry)],
-    ["Lease", entry.lease],
-    ["Version", found.version],
-    ["Created at revision", found.created],
-    ["Modified at revision", found.modified],
-  ]);
-  setText(byId("value-text"), collection ? "" : (found.value ?? ""));
-  setText(byId("value-note"), noteOn(found, collection));
-  byId("value").showModal();
-}
-
-/** Starts the key browser, which refreshes only while it is on screen. */
+/** Starts the key browser, which updates only while it is on screen. */
 export function browseKeys() {
   let typing = null;
+  byId("key-search").value = place.prefix;
   byId("key-search").addEventListener("input", ({ target }) => {
     clearTimeout(typing);
-    typing = setTimeout(() => open(target.value), SEARCH_AFTER);
+    typing = setTimeout(() => enqueue(() => firstPage(target.value)), SEARCH_AFTER);
   });
-  byId("key-previous").addEventListener("click", () => open(prefix, pages.slice(0, -1)));
-  byId("key-next").addEventListener("click", () => open(prefix, [...pages, shown.next]));
+  byId("key-refresh").addEventListener("click", () => enqueue(load));
+  byId("key-previous").addEventListener("click", () => enqueue(previousPage));
+  byId("key-next").addEventListener("click", () => enqueue(nextPage));
   new IntersectionObserver((changes) => {
     isInView = changes.at(-1).isIntersecting;
-    if (isInView) refresh();
+    if (isInView) enqueue(() => update(true));
   }).observe(byId("browser"));
-  refresh();
+  enqueue(load).then(keepUpdating);
+  if (place.key !== null) showValue(place.key);
 }

@@ -1,0 +1,70 @@
+// The dialog that shows one key, and the texts that it shares with the key list.
+
+import { byId, formatBytes, formatCount, formatDuration, formatTime, setText, showFacts } from "./dom.js";
+import { moveTo, place } from "./place.js";
+import { get } from "./request.js";
+
+/**
+ * @typedef {object} Entry A key as `keys.rs` describes it. Without a type, it does not exist or could not be read.
+ * @property {string} [type]
+ * @property {number} [length] A collection's size.
+ * @property {number | null} [ttl_seconds]
+ * @property {boolean} [is_complete]
+ * @property {string | null} [outdated] Why the node may lack recent writes.
+ * @property {string} [error]
+ */
+
+/**
+ * The command that reads each Redis type, and what the type contains, in singular and plural.
+ * @type {Record<string, [string, string, string?]>}
+ */
+const COLLECTIONS = {
+  hash: ["HSCAN", "field"],
+  list: ["LRANGE", "element"],
+  set: ["SSCAN", "member"],
+  zset: ["ZRANGE", "member"],
+  stream: ["XRANGE", "entry", "entries"],
+};
+
+const dialog = /** @type {HTMLDialogElement} */ (byId("value"));
+dialog.addEventListener("close", () => moveTo({ key: null }));
+
+/** @param {Entry} entry */
+export function lengthOf({ type = "", length }) {
+  return length == null ? "" : formatCount(length, COLLECTIONS[type][1], COLLECTIONS[type][2]);
+}
+
+/** @param {Entry} entry */
+export const ttlOf = ({ ttl_seconds: ttl }) => (ttl == null ? "" : formatDuration(ttl));
+
+/** @param {Entry} entry */
+function noteOn({ type, error, is_complete: isComplete }) {
+  if (!type) return error ?? "This node has no such key.";
+  if (type in COLLECTIONS) return `To read its contents, use ${COLLECTIONS[type][0]} on the Redis port.`;
+  return isComplete ? "" : "Only the first 64 KiB are shown. To save the whole value, run:";
+}
+
+/** @param {string} key */
+export async function showValue(key) {
+  moveTo({ key });
+  const found = await get("key", { key });
+  if (place.key !== key) return;
+  setText(byId("value-title"), key || "(empty)");
+  showFacts(byId("value-facts"), [
+    ["Type", found.type],
+    ["Size", found.bytes == null ? lengthOf(found) : formatBytes(found.bytes)],
+    ["TTL", ttlOf(found)],
+    ["Lease", found.lease],
+    ["Version", found.version],
+    ["Created at revision", found.created],
+    ["Modified at revision", found.modified],
+    ["Read at", found.type && formatTime(Date.now())],
+  ]);
+  setText(byId("value-outdated"), found.outdated ? `This may be out of date: ${found.outdated}.` : "");
+  setText(byId("value-text"), found.value ?? "");
+  setText(byId("value-note"), noteOn(found));
+  // Shells differ in how they escape quotes and backslashes between quotes, so `coracle` decodes those.
+  const quoted = (found.key ?? key).replace(/'|\\(?!x[0-9a-f]{2})/g, (/** @type {string} */ character) => (character === "'" ? "\\x27" : "\\x5c"));
+  setText(byId("value-command"), found.is_complete === false ? `coracle get --escaped -- '${quoted}' > value` : "");
+  dialog.showModal();
+}
