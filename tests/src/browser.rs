@@ -89,6 +89,14 @@ impl Browser {
         self.post("/url", json!({ "url": address })).unwrap();
     }
 
+    /// Reloads the page.
+    ///
+    /// # Panics
+    /// Panics if the page does not load.
+    pub fn reload(&self) {
+        self.post("/refresh", json!({})).unwrap();
+    }
+
     /// Returns the result of a script.
     ///
     /// # Panics
@@ -127,6 +135,24 @@ impl Browser {
         eventually(&format!("the page has {selector}"), || self.element(selector));
     }
 
+    /// Returns an element's text as it is rendered, or an empty text if there is no such element.
+    pub fn text(&self, selector: &str) -> String {
+        let text = self.evaluate(&format!("return document.querySelector({selector:?})?.innerText"));
+        text.as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Waits until an element's rendered text contains `part`.
+    ///
+    /// # Panics
+    /// Panics if it does not in time.
+    #[track_caller]
+    pub fn wait_for_text(&self, selector: &str, part: &str) {
+        eventually(&format!("{selector} contains {part:?}"), || {
+            let text = self.text(selector);
+            if text.contains(part) { Ok(()) } else { Err(text) }
+        });
+    }
+
     /// Clicks on an element as soon as that is possible.
     ///
     /// # Panics
@@ -143,6 +169,15 @@ impl Browser {
     pub fn type_text(&self, selector: &str, text: &str) {
         let element = self.element(selector).unwrap();
         self.post(&format!("{element}/value"), json!({ "text": text })).unwrap();
+    }
+
+    /// Presses Enter on whichever element has the focus.
+    ///
+    /// # Panics
+    /// Panics if the browser does not respond.
+    pub fn press_enter(&self) {
+        let strokes = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": "\u{e007}" }));
+        self.post("/actions", json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": strokes }] })).unwrap();
     }
 
     /// Writes a picture of the whole page to a file (PNG).

@@ -117,7 +117,7 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     browse_keys(&browser);
     screenshot("keys");
     check_verdicts(&browser);
-    wait_for_text(&browser, "#charts .u-legend", "/s");
+    browser.wait_for_text("#charts .u-legend", "/s");
     animate(&browser, true);
     let frames = browser.evaluate_async(FRAMES_PER_SECOND);
     animate(&browser, false);
@@ -148,8 +148,8 @@ fn dashboard_of_a_node_lists_its_heaviest_clients() {
     redis::cmd("MULTI").exec(&mut redis).unwrap();
     redis::cmd("SET").arg("key").arg(vec![0_u8; 1 << 20]).exec(&mut redis).unwrap();
     browser.open(&format!("http://{}/", http::address_of(&cluster.nodes[0])));
-    wait_for_text(&browser, "#clients:not([hidden]) #client-rows", "Redis 127.0.0.1:");
-    wait_for_text(&browser, "#client-memory", "reserved");
+    browser.wait_for_text("#clients:not([hidden]) #client-rows", "Redis 127.0.0.1:");
+    browser.wait_for_text("#client-memory", "reserved");
 }
 
 /// Enables or disables the message animations, which are expensive without a GPU.
@@ -190,15 +190,10 @@ fn make_leader(browser: &Browser, button: &str) {
     wait_until("the node is the leader", || browser.evaluate(&is_leader) == true);
 }
 
-fn wait_for_text(browser: &Browser, selector: &str, text: &str) {
-    let script = format!("return document.querySelector({selector:?})?.textContent.includes({text:?})");
-    wait_until(&format!("{selector} contains {text:?}"), || browser.evaluate(&script) == true);
-}
-
 /// Checks the page after the leader was killed.
 fn watch_election(browser: &Browser) {
-    wait_for_text(browser, "#consequence", "cannot survive another failure");
-    wait_for_text(browser, "#advice", "coracle leave");
+    browser.wait_for_text("#consequence", "cannot survive another failure");
+    browser.wait_for_text("#advice", "coracle leave");
     // A busy machine may miss the first replay.
     let shows_vote = "document.getElementById('replay').click();
         return document.querySelector('.replaying .yes[data-kind=RequestVoteResponse]') !== null";
@@ -206,18 +201,18 @@ fn watch_election(browser: &Browser) {
 }
 
 fn lose_quorum(browser: &Browser) {
-    wait_for_text(browser, "#consequence", "can survive 1 node failure");
+    browser.wait_for_text("#consequence", "can survive 1 node failure");
     for node in [1, 2] {
         browser.click(&format!("[aria-label=\"Kill: node {node}\"]:enabled"));
         browser.wait_for(&format!("[aria-label=\"Restart: node {node}\"]"));
     }
-    wait_for_text(browser, "#verdict", "No quorum");
-    wait_for_text(browser, "#advice", "Node 1 and Node 2 are unreachable");
+    browser.wait_for_text("#verdict", "No quorum");
+    browser.wait_for_text("#advice", "Node 1 and Node 2 are unreachable");
 }
 
 /// Checks verdicts that the demo cannot produce. Each node is given as its differences from a healthy voter.
 fn check_verdicts(browser: &Browser) {
-    let down = json!({ "isUp": false, "member": { "role": "voter", "state": "silent" } });
+    let down = json!({ "isUp": false, "isDown": true });
     let learner = json!({ "member": { "role": "learner", "state": "replicating" } });
     let counting = |healthy, spare| json!({ "healthy_voters": healthy, "failures_tolerated": spare });
     let reporting = |severity, member: Option<&str>| {
@@ -250,13 +245,14 @@ fn check_verdicts(browser: &Browser) {
 fn browse_keys(browser: &Browser) {
     browser.click("a[href='#browser']");
     browser.type_text("#key-search", "word/");
-    wait_for_text(browser, "#key-path", "word/");
+    browser.wait_for_text("#key-path", "word/");
     // Each round of the word count has its own folder and deletes the previous one, so go back up from an empty folder.
-    let descend = "if (document.getElementById('value').open) return true;
-        const next = document.querySelector('#keys .key') ?? document.querySelector('#key-path :nth-child(2)');
+    let descend = "if (document.getElementById('value-facts').textContent.includes('string')) return true;
+        document.getElementById('value').close();
+        const next = document.querySelector('#keys tr:not(.gone) .key') ?? document.querySelector('#key-path :nth-child(2)');
         if (next !== window.clicked) (window.clicked = next).click();";
     wait_until("a value is shown", || browser.evaluate(descend) == true);
-    wait_for_text(browser, "#value-facts", "string");
+    browser.wait_for_text("#value-facts", "string");
     browser.click("#value button");
     wait_until("the value is closed", || browser.evaluate("return !document.getElementById('value').open") == true);
 }

@@ -174,6 +174,11 @@ impl LocalNode {
         Some((measured, details, diagnosis, problems))
     }
 
+    /// Like [`LocalNode::measure_member`], but fetches only the measurements, in one request.
+    pub(crate) async fn sample_member(&self, member: NodeId) -> Option<pb::Measurements> {
+        decode_answer(&self.ask(member, vec![MEASURE], READ_TIMEOUT).await.ok()?).ok()
+    }
+
     /// Asks a member to describe itself. Returns `None` on a timeout, and an empty description if it does not
     /// understand the request.
     pub(crate) async fn describe_member(&self, member: NodeId) -> Option<Description> {

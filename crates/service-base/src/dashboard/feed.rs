@@ -4,7 +4,7 @@
 //! the node.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     mem,
     sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -20,14 +20,12 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use super::{events, messages, viewer::event};
-use crate::admin::{LocalNode, NodeControl, node_state, rates::RateMeter};
+use super::{events, messages, samples::Samples, viewer::event};
+use crate::admin::{LocalNode, NodeControl, node_state};
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which rates are sampled and the other members are polled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of samples sent to a new viewer: five minutes' worth.
-const SAMPLES_MAX: usize = 300;
 /// Number of events sent to a new viewer.
 const EVENTS_MAX: usize = 100;
 /// Number of updates queued for a slow viewer. The queue is shared, so this bounds the memory for all viewers.
@@ -48,13 +46,11 @@ pub(super) struct Feed {
 
 #[derive(Default)]
 struct State {
-    meter: RateMeter,
-    /// This node's rates, with timestamps.
-    samples: VecDeque<Json>,
+    samples: Samples,
     next_sample: Option<Instant>,
     events: VecDeque<Json>,
     /// The state reported by each other member that responds.
-    others: Vec<Json>,
+    others: BTreeMap<NodeId, Json>,
 }
 
 impl Feed {
@@ -69,12 +65,12 @@ impl Feed {
         }
     }
 
-    /// Returns a new viewer's initial event, which holds the recent samples and events, and a receiver for later
-    /// updates.
-    pub(super) fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
+    /// Returns a new viewer's initial event, which holds its user name and the recent samples and events, and a
+    /// receiver for later updates.
+    pub(super) fn subscribe(&self, user: Option<&str>) -> (Bytes, broadcast::Receiver<Bytes>) {
         let updates = self.updates.subscribe();
         let state = self.state.lock();
-        let history = json!({ "node": self.node.to_string(), "samples": state.samples, "events": state.events });
+        let history = json!({ "user": user, "samples": state.samples.json(usize::MAX), "events": state.events });
         (event("history", &history), updates)
     }
 
@@ -103,51 +99,64 @@ impl Feed {
     fn update(&self, node: &LocalNode, new_events: Vec<Json>) {
         let now = Instant::now();
         let has_viewers = self.updates.receiver_count() > 0;
-        let State { meter, samples, next_sample, events, others } = &mut *self.state.lock();
-        push_all(events, new_events.iter().cloned(), EVENTS_MAX);
+        let State { samples, next_sample, events, others } = &mut *self.state.lock();
+        events.extend(new_events.iter().cloned());
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let is_sample_due = next_sample.is_none_or(|at| at <= now);
         if !is_sample_due && !has_viewers {
             return;
         }
         let measured = node.measure();
-        let rates = meter.add(&measured, now);
         if is_sample_due {
             *next_sample = Some(now + SAMPLE_INTERVAL);
-            push_all(samples, [json!([now_ms(), node_state::rates(&rates)])], SAMPLES_MAX);
+            samples.add(self.node, &measured, now_ms());
         }
         if has_viewers {
-            let own = node_state::with_diagnosis(node_state::node(&measured, &node.details(), &rates), &node.timing());
-            let own = node_state::with_problems(own, &node.problems());
-            let update = json!({ "now": now_ms(), "node": own, "others": others, "events": new_events });
+            let own = node_state::node(&measured, &node.details(), &samples.latest(self.node));
+            let update = json!({
+                "now": now_ms(),
+                "node": node_state::with_problems(node_state::with_diagnosis(own, &node.timing()), &node.problems()),
+                "others": Vec::from_iter(others.values()),
+                "samples": samples.json(1),
+                "events": new_events,
+            });
             // An error means that the last viewer has just left.
             let _ = self.updates.send(event("update", &update));
         }
     }
 
-    /// Polls all other members for measurements while there are viewers.
+    /// Polls all other members, even without viewers, so that a page opened after an incident still charts it.
     pub(super) async fn ask_others(self: Arc<Feed>, local: Arc<LocalNode>) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let has_viewers = self.updates.receiver_count() > 0;
-            let members = local.node.status().members.into_iter().filter(|member| has_viewers && !member.is_self);
-            let requests = members.map(|member| local.measure_member(member.id));
-            let measured = join_all(requests).await;
-            let (now, State { meter, others, .. }) = (Instant::now(), &mut *self.state.lock());
-            let described = measured.iter().flatten().map(|(other, details, diagnosis, problems)| {
-                let node = node_state::node(other, details, &meter.add(other, now));
-                node_state::with_problems(node_state::with_diagnosis(node, diagnosis), problems)
-            });
-            *others = described.collect();
+            let members: Vec<NodeId> = local.node.status().members.iter().map(|member| member.id).collect();
+            join_all(members.iter().filter(|id| **id != self.node).map(|id| self.poll(&local, *id))).await;
+            let State { samples, others, .. } = &mut *self.state.lock();
+            samples.retain(|id| id == self.node || members.contains(&id));
+            others.retain(|id, _| members.contains(id));
         }
     }
-}
 
-/// Appends items to a list, and drops the oldest beyond its maximum length.
-fn push_all(list: &mut VecDeque<Json>, items: impl IntoIterator<Item = Json>, len_max: usize) {
-    list.extend(items);
-    list.drain(..list.len().saturating_sub(len_max));
+    /// Samples a member's rates, and fetches the rest of its state if there are viewers.
+    async fn poll(&self, local: &LocalNode, member: NodeId) {
+        if self.updates.receiver_count() == 0 {
+            self.state.lock().others.remove(&member);
+            if let Some(measured) = local.sample_member(member).await {
+                self.state.lock().samples.add(member, &measured, now_ms());
+            }
+            return;
+        }
+        let report = local.measure_member(member).await;
+        let State { samples, others, .. } = &mut *self.state.lock();
+        others.remove(&member);
+        if let Some((measured, details, diagnosis, problems)) = report {
+            samples.add(member, &measured, now_ms());
+            let node = node_state::node(&measured, &details, &samples.latest(member));
+            others.insert(member, node_state::with_problems(node_state::with_diagnosis(node, &diagnosis), &problems));
+        }
+    }
 }
 
 /// Returns the Unix time in milliseconds, as JavaScript uses it.

@@ -12,6 +12,7 @@ mod messages;
 mod page;
 mod port;
 mod respond;
+mod samples;
 #[cfg(test)]
 mod tests;
 mod viewer;

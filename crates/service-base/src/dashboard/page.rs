@@ -19,6 +19,7 @@ pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
         "/value.js" => (SCRIPT, include_str!("page/value.js")),
         "/place.js" => (SCRIPT, include_str!("page/place.js")),
         "/request.js" => (SCRIPT, include_str!("page/request.js")),
+        "/stream.js" => (SCRIPT, include_str!("page/stream.js")),
         "/clients.js" => (SCRIPT, include_str!("page/clients.js")),
         "/dom.js" => (SCRIPT, include_str!("page/dom.js")),
         "/health.js" => (SCRIPT, include_str!("page/health.js")),

@@ -37,7 +37,7 @@ pub(super) fn stream(served: &Served, caller: Caller, query: &Query, request: In
     let busy = |_| Error::Busy { retry_after: RETRY_INTERVAL };
     let place = Arc::clone(&served.feed.places).try_acquire_owned().map_err(busy)?;
     let keys = query.range().map(|range| WatchedKeys::new(caller.kv(), range, Arc::clone(&served.feed.reading)));
-    let (history, updates) = served.feed.subscribe();
+    let (history, updates) = served.feed.subscribe(caller.name());
     let messages = query.bytes("messages").map(|_| served.feed.messages.subscribe());
     let viewer = Viewer { caller, history: Some(history), updates, messages, keys, _place: place, _request: request };
     let events = stream::unfold(viewer, |mut viewer| async move {

@@ -180,7 +180,7 @@ export class Network {
     /** @typedef {Cluster["nodes"][number]} Node */
     /** @param {HTMLElement} peer @param {Node} node */
     const updatePeer = (peer, node) => {
-      const role = node.id === this.#replay?.winner ? this.#replay.role : node.isUp ? node.role : "down";
+      const role = node.id === this.#replay?.winner ? this.#replay.role : node.isUp ? node.role : node.isDown ? "down" : "unknown";
       [peer.style.left, peer.style.top] = this.#place(node.id).map((percent) => `${percent}%`);
       peer.style.setProperty("--series", `var(${node.color})`);
       setAttribute(peer, "data-role", role);
@@ -192,7 +192,7 @@ export class Network {
       const [[x1, y1], [x2, y2]] = [this.#place(one.id), this.#place(other.id)];
       for (const [name, percent] of Object.entries({ x1, y1, x2, y2 })) setAttribute(line, name, `${percent}%`);
       line.classList.toggle("cut", this.#isCut(one.id, other.id) || this.#isCut(other.id, one.id));
-      line.classList.toggle("down", !one.isUp || !other.isUp);
+      line.classList.toggle("down", one.isDown || other.isDown);
     };
     const createPeer = () => element("div", { class: "peer" }, element("strong"), element("span"));
     const createLink = () => document.createElementNS(this.links.namespaceURI, "line");

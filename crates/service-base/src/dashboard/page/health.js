@@ -17,8 +17,10 @@ import { formatBytes, formatCount, formatDate, formatDuration } from "./dom.js";
  * @property {string} label
  * @property {string} color The name of a CSS variable.
  * @property {boolean} isUp Whether the report is recent.
- * @property {{ role?: string, state?: string, connected?: boolean }} member The node as the leader, or else this node, sees it.
+ * @property {boolean} isDown Whether the node is known to be unreachable. If it is neither up nor down, its state is unknown.
+ * @property {{ role?: string }} member The node as the leader, or else this node, sees it.
  * @property {string} [role]
+ * @property {number} [term]
  * @property {string} [leader]
  * @property {Problem[]} [problems]
  * @property {number} [voters]
@@ -37,6 +39,9 @@ import { formatBytes, formatCount, formatDate, formatDuration } from "./dom.js";
  * @property {string} cluster
  * @property {boolean} isConnected
  * @property {boolean} isLoading Whether the members' first reports may still arrive.
+ * @property {boolean} isSignedOut
+ * @property {import("./stream.js").Refusal | null} refusal
+ * @property {{ node: string | null, user: string | null }} viewer The ID of the node that serves the page, and the user.
  * @property {number} now The node's clock, in Unix milliseconds.
  * @property {{ id: string, term: number } | null} leader
  * @property {Node[]} nodes
@@ -66,10 +71,6 @@ const list = new Intl.ListFormat("en");
 const subject = (nodes) => `${list.format(nodes.map(({ label }) => label))} ${nodes.length === 1 ? "is" : "are"}`;
 /** @param {Node} node */
 const isVoter = ({ member }) => ["voter", "retiring", "demoting"].includes(member.role ?? "");
-/** @param {Node} node */
-const isReplicating = ({ member }) => member.state === "leading" || member.state === "replicating";
-/** A member may work without reporting, such as an embedded node that serves no ports. @param {Node} node */
-const isDown = (node) => !node.isUp && !(node.role === undefined && (node.member.state ? isReplicating(node) : node.member.connected));
 /** @param {Problem} problem */
 const isCritical = ({ severity }) => severity === "critical";
 
@@ -102,10 +103,12 @@ function adviceOf(nodes, isWanted) {
 
 /** @param {Node[]} voters @param {number} quorum @returns {Verdict} */
 function outageOf(voters, quorum) {
-  const down = voters.filter(isDown);
+  const down = voters.filter(({ isDown }) => isDown);
+  const up = voters.filter(({ isUp }) => isUp).length;
+  const unknown = voters.length - up - down.length;
   const missing = quorum - (voters.length - down.length);
   const consequence = "Writes and linearizable reads are unavailable.";
-  const summary = `${voters.length - down.length} of ${formatCount(voters.length, "voter")} reachable, ${quorum} needed.`;
+  const summary = `${up} of ${formatCount(voters.length, "voter")} reachable, ${unknown > 0 ? `${unknown} unknown, ` : ""}${quorum} needed.`;
   const faults = adviceOf(voters, ({ kind, member }) => !member && kind !== "no-leader");
   if (missing <= 0) {
     const action = "Elections normally finish within seconds. If this persists, check the network and certificates between the voters, and their disks.";
@@ -121,12 +124,13 @@ function outageOf(voters, quorum) {
 function availabilityOf({ leader, nodes }) {
   const voters = nodes.filter(isVoter);
   const quorum = Math.floor(voters.length / 2) + 1;
-  if (!leader || voters.filter((node) => !isDown(node)).length < quorum) return outageOf(voters, quorum);
+  const remaining = voters.filter(({ isDown }) => !isDown).length;
+  if (!leader || remaining < quorum) return outageOf(voters, quorum);
   const leading = nodes.find(({ id }) => id === leader.id);
   // Two followers that cannot reach each other could elect no leader, which only they can tell.
   const counts = nodes.filter((node) => node === leading || (node.isUp && node.voters && !node.problems?.some(isCritical)));
-  const healthy = Math.min(...counts.map((node) => node.healthy_voters ?? 0));
-  const spare = Math.min(...counts.map((node) => node.failures_tolerated ?? 0));
+  const healthy = Math.min(remaining, ...counts.map((node) => node.healthy_voters ?? 0));
+  const spare = Math.min(remaining - quorum, ...counts.map((node) => node.failures_tolerated ?? 0));
   const summary = `${healthy} of ${formatCount(voters.length, "voter")} healthy, ${quorum} needed. ${leading?.label} is the leader in term ${leader.term}.`;
   const advice = adviceOf(nodes, () => true);
   if (leading?.problems?.some(isCritical)) return { level: "danger", title: "Unavailable", consequence: "The leader cannot serve requests.", summary, advice };
@@ -144,13 +148,15 @@ function availabilityOf({ leader, nodes }) {
 }
 
 /** Returns the verdict if this node cannot tell the cluster's health. @param {Cluster} cluster @returns {Verdict | undefined} */
-function uncertaintyOf({ isConnected, isLoading, leader, nodes }) {
-  if (isLoading || (isConnected && nodes.length === 0)) return { level: "unknown", title: "Checking…", consequence: "Waiting for the members to report.", advice: [] };
+function uncertaintyOf({ isConnected, isLoading, isSignedOut, refusal, leader, nodes }) {
+  if (isSignedOut) return { level: "unknown", title: "Signed out", consequence: "The node no longer accepts your credentials. The data below is out of date.", advice: [] };
+  if ((isLoading && !refusal) || (isConnected && nodes.length === 0)) return { level: "unknown", title: "Checking…", consequence: "Waiting for the members to report.", advice: [] };
   /** @type {(title: string, consequence: string) => Verdict} */
   const unknown = (title, consequence) => {
     const advice = advise("unknown", "The cluster may still be available", "Open another node's dashboard, or run `coracle health`.");
     return { level: "unknown", title, consequence, advice: [advice] };
   };
+  if (refusal) return unknown(refusal.isStarting ? "Starting" : "Connection lost", `Reconnecting. The data below is out of date: ${refusal.reason}.`);
   if (!isConnected) return unknown("Connection lost", "Reconnecting. The data below is out of date.");
   if (leader) return undefined;
   const reporting = nodes.filter(({ isUp }) => isUp);
@@ -158,8 +164,11 @@ function uncertaintyOf({ isConnected, isLoading, leader, nodes }) {
     const verdict = unknown("Unknown", "This node is not a cluster member.");
     return { ...verdict, advice: [...adviceOf(reporting, isCritical), ...verdict.advice] };
   }
-  const hasMuteLeader = nodes.some((node) => !node.isUp && !isDown(node) && reporting.some((other) => other.leader === node.id));
-  return hasMuteLeader ? unknown("Unknown", "The leader does not report its state.") : undefined;
+  // A node's own report counts against its followers' only if it is recent, and not from before its election.
+  /** @type {(node: Node, follower: Node) => boolean} */
+  const mayLead = (node, { term }) => (node.isUp ? Number(node.term) < Number(term) || node.role === "candidate" : !node.isDown);
+  const hasMuteLeader = nodes.some((node) => reporting.some((other) => other.leader === node.id && mayLead(node, other)));
+  return hasMuteLeader ? unknown("Unknown", "The leader has not reported its state.") : undefined;
 }
 
 /** @param {Cluster} cluster @returns {Vital} */
@@ -208,6 +217,7 @@ function certificateOf({ nodes, now }) {
 function backupOf({ nodes, now }) {
   const title = "Last backup";
   const last = Math.max(0, ...nodes.map((node) => node.last_backup_ms ?? 0));
+  if (last === 0 && !nodes.some(({ isUp }) => isUp)) return { title, level: "unknown", value: "–", detail: "Not reported" };
   if (last === 0) return { title, level: "unknown", value: "None recorded", detail: "Take one with coracle backup" };
   const age = (now - last) / 1000;
   const level = levelOf(age > BACKUP_AGE_WARNING, false);

@@ -29,5 +29,7 @@ onChange((cluster) => {
 createCharts(byId("charts")).forEach(onChange);
 browseKeys();
 followClients();
+// The browser asks for credentials when the page itself is refused.
+byId("sign-in").addEventListener("click", () => location.reload());
 document.addEventListener("visibilitychange", connect);
 connect();

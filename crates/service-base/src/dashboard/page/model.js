@@ -1,5 +1,8 @@
 // State of the cluster, as the stream of events reports it. `admin/node_state.rs` has the fields of a node.
 
+import { isSignedOut } from "./request.js";
+import { follow } from "./stream.js";
+
 /** Time in milliseconds after which the state of a silent node is old. */
 const SILENT_AFTER = 3500;
 /** Number of samples that a chart shows: five minutes. */
@@ -7,8 +10,8 @@ const SAMPLES_MAX = 300;
 const EVENTS_MAX = 100;
 /** Shortest time between two updates of the page. Each node reports several times a second, and at other times than the others. */
 const UPDATE_INTERVAL = 250;
-/** Time before the next attempt if the node rejects the stream. */
-const RETRY_AFTER = 3000;
+/** Shortest time between two samples of a node. The demo receives each node's rates from all nodes. */
+const SAMPLE_GAP_MIN = 900;
 /** Number of `--series` colours in the style sheet. */
 const COLORS = 9;
 
@@ -31,7 +34,11 @@ let messageListener = () => {};
 let [openedAt, heardAt] = [performance.now(), -Infinity];
 /** The node's clock at its last update. The browser's clock may differ. */
 let clock = Date.now();
-let source = null;
+/** The ID of the node that serves the page, and the user's name there. */
+const viewer = { node: null, user: null };
+/** Why the node has refused the last stream, if it has. */
+let refusal = null;
+let stream = null;
 let isScheduled = false;
 let updatedAt = -UPDATE_INTERVAL;
 
@@ -92,24 +99,41 @@ export function withNames(text) {
 /** Returns the state of the cluster for the page. */
 function read() {
   const now = performance.now();
-  const isRunning = (id) => (processes.get(id) ?? "running") === "running";
-  const isFresh = (state) => isRunning(state.id) && now - state.arrived < SILENT_AFTER;
-  const fresh = [...states.values()].filter(isFresh);
-  const leaders = fresh.filter((state) => state.role === "leader").sort((a, b) => b.term - a.term);
-  const leader = leaders[0] ?? null;
+  const isConnected = now - heardAt < SILENT_AFTER && !isSignedOut;
+  const recent = [...states.values()].filter((state) => isConnected && isRunning(state.id) && now - state.arrived < SILENT_AFTER);
+  const isDown = (id) => isConnected && (!isRunning(id) || isUnreachable(id, recent));
+  const fresh = recent.filter(({ id }) => !isDown(id));
+  // A leader's last report may predate its failure, and a leader that is cut off may not know of its successor.
+  const isDeposed = (state) => state.role === "leader" && fresh.some((other) => other.term > state.term && other.leader);
+  const leader = fresh.filter((state) => state.role === "leader" && !isDeposed(state)).sort((a, b) => b.term - a.term)[0] ?? null;
   // Without a leader, the first node that responds shows the members, and then the last known state.
-  const reporter = leader ?? fresh[0] ?? [...states.values()].at(-1);
+  const reporter = leader ?? fresh[0] ?? states.get(viewer.node);
   const members = (reporter?.members ?? []).filter(({ id }) => processes.get(id) !== "removed");
-  const nodes = members.map((member) => nodeOf(member, states.get(member.id), isFresh, leader));
   // A node that was removed, or has not joined yet, reports its own state.
-  for (const state of fresh) {
-    if (!members.some((member) => member.id === state.id)) nodes.push(nodeOf({ id: state.id }, state, isFresh, leader));
-  }
+  const outsiders = fresh.filter((state) => members.every(({ id }) => id !== state.id));
+  const nodes = [...members, ...outsiders.map(({ id }) => ({ id }))].map((member) => {
+    const state = states.get(member.id);
+    const role = state && isDeposed(state) ? "deposed" : state?.role;
+    return { ...state, id: member.id, label: nameOf(member.id), member, role, isUp: fresh.includes(state), isDown: isDown(member.id) };
+  });
   nodes.sort((a, b) => order.compare(a.label, b.label));
-  const isConnected = now - heardAt < SILENT_AFTER;
-  const isLoading = now - openedAt < SILENT_AFTER && !(isConnected && nodes.every((node) => node.isUp));
+  const isLoading = now - openedAt < SILENT_AFTER && !(isConnected && nodes.every((node) => node.isUp || node.isDown));
   assignColors(nodes, isLoading && nodes.some((node) => !states.has(node.id)));
-  return { cluster: reporter?.cluster ?? "", isConnected, isLoading, now: clock, leader, members, nodes, events, samples };
+  return { cluster: reporter?.cluster ?? "", isConnected, isLoading, isSignedOut, refusal, viewer, now: clock, leader, members, nodes, events, samples };
+}
+
+const isRunning = (id) => (processes.get(id) ?? "running") === "running";
+
+/** Returns whether the serving node's diagnosis finds a member unreachable. A missing report alone proves nothing. */
+function isUnreachable(id, recent) {
+  const own = recent.find((state) => state.id === id);
+  if (own?.isDirect) return false;
+  // Members do not answer a node that they have removed.
+  return recent.filter(({ isDirect, role }) => isDirect && role !== "removed").some(({ problems, peers }) => {
+    // A member that is only cut off from the leader still answers.
+    const answers = own && peers.some((peer) => peer.id === id);
+    return !answers && problems.some(({ kind, member }) => kind === "member-unreachable" && member === id);
+  });
 }
 
 /** `isProvisional` means that names, and therefore the nodes' order, may still change. */
@@ -122,23 +146,7 @@ function assignColors(nodes, isProvisional) {
   if (isProvisional) colors.clear();
 }
 
-function nodeOf(member, state, isFresh, leader) {
-  const isUp = state !== undefined && isFresh(state);
-  const node = { ...state, id: member.id, label: nameOf(member.id), member, isUp };
-  if (isUp && leader && leader.id !== node.id && node.leader === leader.id && member.match > node.durable) {
-    // The leader has heard of these entries since the node's last report.
-    node.durable = member.match;
-    node.last = Math.max(node.last, member.match);
-  }
-  if (leader?.id === node.id) {
-    // A follower's report may be newer, and the leader has every committed entry.
-    node.commit = Math.max(...[...states.values()].filter(({ term }) => term === node.term).map(({ commit }) => commit));
-    node.last = Math.max(node.last, node.commit);
-  }
-  return node;
-}
-
-function put(state, isDirect, at) {
+function put(state, isDirect) {
   const now = performance.now();
   const known = states.get(state.id);
   // A node's own report is newer than what another one has been told.
@@ -146,12 +154,16 @@ function put(state, isDirect, at) {
   states.set(state.id, { ...state, arrived: now, isDirect });
   if (isDirect) state.members.forEach(({ id, name }) => states.has(id) || setName(id, name, reportedNames));
   setName(state.id, state.name, reportedNames);
-  const own = samples.get(state.id) ?? [];
-  const last = own.at(-1);
-  // A rate needs two measurements, so the first reports about another node have none.
-  const hasRates = isDirect || now - openedAt > SILENT_AFTER;
-  if (hasRates && (!last || at - last[0] >= 1000)) own.push([at, state.rates]);
-  samples.set(state.id, own.slice(-SAMPLES_MAX));
+}
+
+function addSamples(added) {
+  for (const [id, series] of Object.entries(added)) {
+    const own = samples.get(id) ?? [];
+    for (const sample of series) {
+      if (own.length === 0 || sample[0] - own.at(-1)[0] >= SAMPLE_GAP_MIN) own.push(sample);
+    }
+    samples.set(id, own.slice(-SAMPLES_MAX));
+  }
 }
 
 function addEvents(added) {
@@ -162,46 +174,43 @@ function addEvents(added) {
   events = [...events, ...fresh].sort((a, b) => a.at - b.at).slice(-EVENTS_MAX);
 }
 
+const HANDLERS = {
+  history(history) {
+    viewer.user = history.user;
+    addSamples(history.samples);
+    addEvents(history.events);
+  },
+  update(update) {
+    if (performance.now() - heardAt >= SILENT_AFTER) openedAt = performance.now();
+    [heardAt, clock] = [performance.now(), update.now];
+    refusal = null;
+    viewer.node = update.node.id;
+    put(update.node, true);
+    update.others.forEach((state) => put(state, false));
+    addSamples(update.samples);
+    addEvents(update.events);
+    changed();
+  },
+  messages: (messages) => messageListener(messages),
+};
+
 /** Watches the cluster while the page is visible. */
 export function connect() {
   openedAt = performance.now();
-  open();
-}
-
-function open() {
-  source?.close();
-  source = null;
+  stream?.abort();
   // Hidden pages cost nothing. Browsers also limit the number of streams.
   if (document.hidden) {
     // The tab must not keep showing an old verdict.
     document.title = "Coracle";
     return;
   }
-  const current = new EventSource("events");
-  source = current;
-  const listen = (name, handle) => current.addEventListener(name, (event) => handle(JSON.parse(event.data)));
-  listen("history", (history) => {
-    samples.set(history.node, history.samples);
-    addEvents(history.events);
-    changed();
-  });
-  listen("update", (update) => {
-    if (performance.now() - heardAt >= SILENT_AFTER) openedAt = performance.now();
-    [heardAt, clock] = [performance.now(), update.now];
-    put(update.node, true, update.now);
-    update.others.forEach((state) => put(state, false, update.now));
-    addEvents(update.events);
-    changed();
-  });
-  listen("messages", (messages) => messageListener(messages));
-  current.addEventListener("error", () => {
+  stream = new AbortController();
+  const onEnd = (refused) => {
     heardAt = -Infinity;
+    refusal = refused;
     changed();
-    // The browser connects again after a lost connection, but not after a rejection.
-    if (current.readyState === EventSource.CLOSED) {
-      setTimeout(() => source === current && open(), RETRY_AFTER);
-    }
-  });
+  };
+  follow(stream.signal, (name, json) => HANDLERS[name]?.(JSON.parse(json)), onEnd);
 }
 
 // Silence is a change, too: nodes stop to respond.

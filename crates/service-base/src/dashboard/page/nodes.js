@@ -1,6 +1,6 @@
 // Cards of the nodes, with their roles, votes and logs.
 
-import { element, formatBytes, formatDate, formatNumber, keepChildren, setAttribute, setText, showFacts } from "./dom.js";
+import { element, formatBytes, formatCount, formatDate, formatNumber, keepChildren, setAttribute, setText, showFacts } from "./dom.js";
 import { nameOf } from "./model.js";
 
 /** Number of cells that show the end of each log. */
@@ -10,6 +10,7 @@ const SPEED_MAX = 8;
 
 const ROLES = {
   leader: "Leader",
+  deposed: "Former leader",
   follower: "Follower",
   "pre-candidate": "Pre-candidate",
   candidate: "Candidate",
@@ -18,6 +19,8 @@ const ROLES = {
   removed: "Removed",
   repairing: "Repairing log",
   stopped: "Stopped",
+  unreachable: "Unreachable",
+  unknown: "Unknown",
 };
 
 function createCard({ id }) {
@@ -41,17 +44,21 @@ function createCard({ id }) {
 
 function updateCard(card, node, cluster, window) {
   const part = (name) => card.querySelector(`.${name}`);
-  const role = node.isUp ? node.role : "unreachable";
+  const role = node.isUp ? node.role : node.isDown ? "unreachable" : "unknown";
   setAttribute(card, "data-role", role);
   setText(part("name"), node.label);
   card.style.setProperty("--series", `var(${node.color})`);
-  setText(part("role"), node.isUp ? (ROLES[role] ?? role) : "Unreachable");
+  setText(part("role"), ROLES[role] ?? role);
   const isKnown = node.last !== undefined;
   setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "Last known state" : "No report received");
-  setText(part("problem"), node.isUp ? (node.problems.find(({ member }) => !member)?.cause ?? "") : "");
-  updateLog(part("log"), node, window);
-  const { installing } = progressOf(node, cluster);
-  const entries = isKnown ? appliedOf(node) : "";
+  // The banner describes a cluster without a leader, and each node would count the voters at another moment.
+  const isOwn = ({ member, kind }) => !member && (kind !== "no-leader" || cluster.leader);
+  setText(part("problem"), node.isUp ? (node.problems.find(isOwn)?.cause ?? "") : "");
+  const { installing, lag } = progressOf(node, cluster);
+  // Reports differ in age, so each log ends at its own last entry plus its lag. Only a log that stands still is compared.
+  updateLog(part("log"), node, window.size, node.isUp && !installing ? node.last + (lag ?? 0) : window.last);
+  const entries = lag !== undefined ? lagOf(node, lag) : isKnown ? appliedOf(node) : "";
+  setAttribute(part("log"), "aria-label", `Log: ${entries || "unknown"}`);
   setText(part("entries"), installing ? "Installing snapshot…" : entries);
   card.classList.toggle("installing", installing);
   showFacts(part("usage"), usageOf(node));
@@ -63,10 +70,17 @@ function voteOf(node) {
   return node.vote === node.id ? "voted for itself" : `voted for ${nameOf(node.vote)}`;
 }
 
-/** Returns the progress of a node's log as the leader sees it. */
+/** Returns the progress of a node's log from the leader's report alone, as `coracle members` does. */
 function progressOf(node, { leader }) {
   const member = leader?.members.find((member) => member.id === node.id);
-  return { match: member?.match, installing: member?.state === "installing" };
+  // A new leader's match index is 0 until the member responds.
+  const lag = node.isUp && node.id !== leader?.id && member?.match ? Math.max(0, leader.last - member.match) : undefined;
+  return { match: member?.match, installing: member?.state === "installing", lag };
+}
+
+function lagOf({ commit, applied }, lag) {
+  const behind = lag > 0 ? `${formatCount(lag, "entry", "entries")} behind the leader` : "No lag";
+  return commit > applied ? `${behind}, ${formatNumber(commit - applied)} to apply` : behind;
 }
 
 function appliedOf({ applied, last }) {
@@ -110,33 +124,30 @@ function updateDetails(list, node, cluster) {
   ]);
 }
 
-/** Returns the entries that all logs show: the number of entries in a cell, and the first cell. */
+/** Returns the number of entries in a cell, and the highest index in any report. */
 function windowOf(nodes, rate) {
   // A cell has 1, 10, 100 … entries, so that the cells move slowly enough to see them.
   const size = 10 ** Math.max(0, Math.ceil(Math.log10(Math.max(rate, 1) / SPEED_MAX)));
   const last = Math.max(0, ...nodes.map((node) => node.last ?? 0));
-  return { size, last, first: Math.max(0, Math.ceil(last / size) - CELLS) };
+  return { size, last };
 }
 
 function stateOf(node, entry) {
-  if (node.last === undefined || entry > node.last) return "missing";
   if (entry <= node.compacted) return "compacted";
   if (entry <= node.applied) return "applied";
   if (entry <= node.commit) return "committed";
   return entry <= node.durable ? "stored" : "appended";
 }
 
-function updateLog(log, node, { size, last, first }) {
+function updateLog(log, node, size, end) {
+  const first = Math.max(0, Math.ceil(end / size) - CELLS);
   [...log.children].forEach((cell, at) => {
     const begin = (first + at) * size;
-    const entry = Math.min(begin + size, last);
-    const name = begin >= last ? "cell" : `cell ${stateOf(node, entry)}`;
+    const state = begin < node.last ? stateOf(node, Math.min(begin + size, node.last)) : "missing";
+    // The entries after a node's last report are unknown rather than missing.
+    const name = begin >= (node.isUp ? end : (node.last ?? 0)) ? "cell" : `cell ${state}`;
     if (cell.className !== name) cell.className = name;
   });
-  const missing = last - (node.last ?? 0);
-  const label = `Log: applied up to ${node.applied ?? 0}, ${missing > 0 ? `${missing} entries behind` : "up to date"}`;
-  // Screen readers get the state of the log on request, and not with each entry.
-  setAttribute(log, "aria-label", label);
 }
 
 export function showNodes(list, scale, cluster) {

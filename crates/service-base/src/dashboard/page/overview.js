@@ -2,6 +2,7 @@
 
 import { byId, element, keepChildren, setAttribute, setText } from "./dom.js";
 import { assess } from "./health.js";
+import { nameOf } from "./model.js";
 
 /** @import { Advice, Cluster, Vital } from "./health.js" */
 
@@ -34,11 +35,20 @@ function updateVital(tile, { level, value, detail, share }) {
 }
 
 /** @param {Cluster} cluster */
+function describeViewer({ viewer, isSignedOut }) {
+  if (!viewer.node) return "";
+  const user = viewer.user ? `signed in as ${viewer.user}` : "not signed in";
+  return `Served by ${nameOf(viewer.node)}, ${isSignedOut ? "signed out" : user}`;
+}
+
+/** @param {Cluster} cluster */
 export function showOverview(cluster) {
   const { level, title, consequence, summary, advice, vitals } = assess(cluster);
   setText(document.querySelector("title"), `${title} · ${cluster.cluster || "Coracle"}`);
   // The default cluster name would only repeat the heading.
   setText(byId("cluster"), cluster.cluster === "coracle" ? "" : cluster.cluster);
+  setText(byId("viewer"), describeViewer(cluster));
+  byId("sign-in")?.toggleAttribute("hidden", !cluster.isSignedOut);
   document.body.classList.toggle("stale", !cluster.isConnected);
   setAttribute(byId("health"), "data-level", level);
   setText(byId("verdict"), title);
