@@ -15,6 +15,7 @@ mod commands;
 mod crashes;
 mod damage;
 mod dashboard;
+mod dashboard_pages;
 mod discovery;
 mod extreme_sizes;
 mod failover;
