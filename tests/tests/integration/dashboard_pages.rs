@@ -237,9 +237,10 @@ fn charts_and_logs_do_not_depend_on_when_a_report_arrives() {
     let mut update = events(&cluster, 0).find(is_complete).unwrap();
     let members = ids.each_ref().map(|id| json!({ "id": id, "role": "voter", "match": 1000 }));
     let reports = [("/node", "follower", 9, 3000), ("/others/0", "leader", 9, 1000), ("/others/1", "leader", 8, 900)];
+    let leader = update["others"][0]["id"].clone();
     let [follower, leader, former] = reports.map(|(path, role, term, index)| {
         let report = update.pointer_mut(path).unwrap().as_object_mut().unwrap();
-        let changes = json!({ "role": role, "term": term, "leader": ids[1], "members": members, "problems": [] });
+        let changes = json!({ "role": role, "term": term, "leader": leader, "members": members, "problems": [] });
         report.extend(changes.as_object().unwrap().clone());
         report.extend(["last", "durable", "commit", "applied"].map(|name| (name.to_owned(), json!(index))));
         report["id"].as_str().unwrap().to_owned()
