@@ -55,8 +55,9 @@ function updateCard(card, node, cluster, window) {
   const isOwn = ({ member, kind }) => !member && (kind !== "no-leader" || cluster.leader);
   setText(part("problem"), node.isUp ? (node.problems.find(isOwn)?.cause ?? "") : "");
   const { installing, lag } = progressOf(node, cluster);
-  // Reports differ in age, so each log ends at its own last entry plus its lag. Only a log that stands still is compared.
-  updateLog(part("log"), node, window.size, node.isUp && !installing ? node.last + (lag ?? 0) : window.last);
+  // Reports differ in age, so each log ends at its own last entry plus its lag. Only a stalled log is compared with others.
+  const isCutOff = lag === undefined && cluster.leader && node.leader !== cluster.leader.id;
+  updateLog(part("log"), node, window.size, !node.isUp || installing || isCutOff ? window.last : node.last + (lag ?? 0));
   const entries = lag !== undefined ? lagOf(node, lag) : isKnown ? appliedOf(node) : "";
   setAttribute(part("log"), "aria-label", `Log: ${entries || "unknown"}`);
   setText(part("entries"), installing ? "Installing snapshot…" : entries);
