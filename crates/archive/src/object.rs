@@ -119,7 +119,8 @@ impl Head {
 /// Returns an object's stored form before encryption.
 pub(crate) fn seal(name: &impl Display, payload: &[u8]) -> io::Result<Vec<u8>> {
     let info = FrameInfo::new().block_size(BlockSize::Max256KB);
-    let mut frame = FrameEncoder::with_frame_info(info, Vec::new());
+    // Growing the buffer would copy megabytes. The headers take less room than this adds.
+    let mut frame = FrameEncoder::with_frame_info(info, Vec::with_capacity(payload.len() + 4096));
     for part in [MAGIC, &[VERSION][..], &checksum(payload), name.to_string().as_bytes(), b"\n", payload] {
         frame.write_all(part)?;
     }
