@@ -158,7 +158,7 @@ impl View {
             match measured {
                 Ok((measured, details)) => {
                     let node = node_id(&measured);
-                    let rates = self.meter.add(&measured, now).unwrap_or_default();
+                    let rates = self.meter.add(&measured, now);
                     self.nodes.insert(node, (measured, details, rates));
                 }
                 Err(error @ (Error::Unauthenticated(_) | Error::PermissionDenied(_))) => rejection = Some(error),

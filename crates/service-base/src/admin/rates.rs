@@ -40,7 +40,7 @@ pub struct Rate {
 }
 
 impl Rates {
-    fn between(before: &pb::Measurements, after: &pb::Measurements, time: Duration) -> Rates {
+    pub(crate) fn between(before: &pb::Measurements, after: &pb::Measurements, time: Duration) -> Rates {
         let commit = |measured: &pb::Measurements| measured.status.as_ref().map_or(0, |status| status.commit_index);
         let rate = |latency: fn(&pb::Measurements) -> &Option<pb::Latency>| {
             let added = histogram(latency(after)).since(&histogram(latency(before)));
@@ -66,17 +66,17 @@ fn histogram(latency: &Option<pb::Latency>) -> LatencyHistogram {
 
 /// The latest measurements and rates, by node ID.
 #[derive(Default)]
-pub struct RateMeter(BTreeMap<u64, (Instant, pb::Measurements, Option<Rates>)>);
+pub struct RateMeter(BTreeMap<u64, (Instant, pb::Measurements, Rates)>);
 
 impl RateMeter {
-    /// Records a node's measurements, and returns its rates over at least the last second. Returns `None` during the
-    /// first second.
-    pub fn add(&mut self, measured: &pb::Measurements, now: Instant) -> Option<Rates> {
+    /// Records a node's measurements, and returns its rates over at least the last second. The rates are 0 after the
+    /// first call.
+    pub fn add(&mut self, measured: &pb::Measurements, now: Instant) -> Rates {
         let id = measured.status.as_ref().map_or(0, |status| status.node_id);
-        let (since, before, rates) = self.0.entry(id).or_insert_with(|| (now, measured.clone(), None));
+        let (since, before, rates) = self.0.entry(id).or_insert_with(|| (now, measured.clone(), Rates::default()));
         let time = now.saturating_duration_since(*since);
         if time >= INTERVAL_MIN {
-            *rates = Some(Rates::between(before, measured, time));
+            *rates = Rates::between(before, measured, time);
             (*since, *before) = (now, measured.clone());
         }
         *rates
@@ -98,16 +98,15 @@ mod tests {
         let mut meter = RateMeter::default();
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        assert_eq!(meter.add(&measured(1, 100, 10), at(0)), None);
-        assert_eq!(meter.add(&measured(1, 150, 15), at(500)), None, "the time is too short");
-        assert_eq!(meter.add(&measured(2, 0, 0), at(1000)), None);
-        let rates = meter.add(&measured(1, 300, 50), at(2000)).unwrap();
+        assert_eq!(meter.add(&measured(1, 100, 10), at(0)), Rates::default());
+        assert_eq!(meter.add(&measured(1, 150, 15), at(500)), Rates::default(), "the time is too short");
+        assert_eq!(meter.add(&measured(2, 0, 0), at(1000)), Rates::default());
+        let rates = meter.add(&measured(1, 300, 50), at(2000));
         assert_eq!((rates.entries, rates.writes.per_second, rates.writes.p50), (100.0, 20.0, Some(0.75)));
         assert_eq!((rates.reads.per_second, rates.reads.p99), (0.0, None));
-        assert_eq!(meter.add(&measured(1, 900, 60), at(2100)), Some(rates));
-        let restarted = meter.add(&measured(1, 2, 0), at(4000)).unwrap();
+        assert_eq!(meter.add(&measured(1, 900, 60), at(2100)), rates);
+        let restarted = meter.add(&measured(1, 2, 0), at(4000));
         assert_eq!((restarted.entries, restarted.writes.per_second), (0.0, 0.0));
-        let joined = meter.add(&measured(2, 1 << 50, 0), at(4000)).unwrap();
-        assert_eq!(joined.entries, 0.0, "a first snapshot is not throughput");
+        assert_eq!(meter.add(&measured(2, 1 << 50, 0), at(4000)).entries, 0.0, "a first snapshot is not throughput");
     }
 }

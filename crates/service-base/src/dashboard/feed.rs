@@ -26,6 +26,8 @@ use crate::admin::{LocalNode, NodeControl, node_state};
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which rates are sampled and the other members are polled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Without viewers, a silent member is polled once in this many rounds, because each poll dials it repeatedly.
+const SILENT_ROUNDS: u8 = 10;
 /// Number of events sent to a new viewer.
 const EVENTS_MAX: usize = 100;
 /// Number of updates queued for a slow viewer. The queue is shared, so this bounds the memory for all viewers.
@@ -109,7 +111,7 @@ impl Feed {
         let measured = node.measure();
         if is_sample_due {
             *next_sample = Some(now + SAMPLE_INTERVAL);
-            samples.add(self.node, &measured, now_ms());
+            samples.add(self.node, &measured, now, now_ms());
         }
         if has_viewers {
             let own = node_state::node(&measured, &node.details(), &samples.latest(self.node));
@@ -129,10 +131,10 @@ impl Feed {
     pub(super) async fn ask_others(self: Arc<Feed>, local: Arc<LocalNode>) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
+        for round in (0..SILENT_ROUNDS).cycle() {
             ticks.tick().await;
             let members: Vec<NodeId> = local.node.status().members.iter().map(|member| member.id).collect();
-            join_all(members.iter().filter(|id| **id != self.node).map(|id| self.poll(&local, *id))).await;
+            join_all(members.iter().filter(|id| **id != self.node).map(|id| self.poll(&local, *id, round))).await;
             let State { samples, others, .. } = &mut *self.state.lock();
             samples.retain(|id| id == self.node || members.contains(&id));
             others.retain(|id, _| members.contains(id));
@@ -140,11 +142,12 @@ impl Feed {
     }
 
     /// Samples a member's rates, and fetches the rest of its state if there are viewers.
-    async fn poll(&self, local: &LocalNode, member: NodeId) {
+    async fn poll(&self, local: &LocalNode, member: NodeId, round: u8) {
         if self.updates.receiver_count() == 0 {
             self.state.lock().others.remove(&member);
-            if let Some(measured) = local.sample_member(member).await {
-                self.state.lock().samples.add(member, &measured, now_ms());
+            let is_due = round == 0 || !self.state.lock().samples.is_silent(member);
+            if is_due && let Some(measured) = local.sample_member(member).await {
+                self.state.lock().samples.add(member, &measured, Instant::now(), now_ms());
             }
             return;
         }
@@ -152,7 +155,7 @@ impl Feed {
         let State { samples, others, .. } = &mut *self.state.lock();
         others.remove(&member);
         if let Some((measured, details, diagnosis, problems)) = report {
-            samples.add(member, &measured, now_ms());
+            samples.add(member, &measured, Instant::now(), now_ms());
             let node = node_state::node(&measured, &details, &samples.latest(member));
             others.insert(member, node_state::with_problems(node_state::with_diagnosis(node, &diagnosis), &problems));
         }

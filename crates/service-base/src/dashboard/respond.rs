@@ -134,7 +134,9 @@ fn health(check: &str, connection: &Connection) -> Response {
 fn from_error(error: &Error, head: &Parts) -> Response {
     let status = match error {
         // With a challenge, the browser would suspend the page's request for a login form, and hide the reason.
-        Error::Unauthenticated(_) if head.headers.contains_key("x-requested-with") => StatusCode::UNAUTHORIZED,
+        Error::Unauthenticated(_) if head.headers.get("x-requested-with").is_some_and(|it| it == "fetch") => {
+            StatusCode::UNAUTHORIZED
+        }
         Error::Unauthenticated(_) => {
             let response = text(StatusCode::UNAUTHORIZED, &error.to_string());
             return with_header(response, WWW_AUTHENTICATE, "Basic realm=\"coracle\", charset=\"UTF-8\"");

@@ -25,14 +25,14 @@ export async function reasonOf(response) {
 }
 
 /**
- * Returns a route's JSON, or an object with an `error`, and with `isUnanswered` unless the node has refused.
+ * Returns a route's JSON, or an object with an `error`, and with `isUnanswered` unless the node itself has refused.
  * @param {string} route @param {Record<string, string>} parameters
  */
 export async function get(route, parameters = {}) {
   try {
     const response = await request(`${route}?${new URLSearchParams(parameters)}`, AbortSignal.timeout(REQUEST_TIMEOUT));
     if (response.ok) return await response.json();
-    return { error: isSignedOut ? "You are signed out." : await reasonOf(response) };
+    return { error: isSignedOut ? "You are signed out." : await reasonOf(response), isUnanswered: response.status === 502 || response.status === 504 };
   } catch {
     return { error: "The node is not responding.", isUnanswered: true };
   }

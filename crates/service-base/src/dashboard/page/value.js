@@ -1,7 +1,7 @@
 // The dialog that shows one key, and the texts that it shares with the key list.
 
 import { byId, formatBytes, formatCount, formatDuration, formatTime, setText, showFacts } from "./dom.js";
-import { moveTo, place } from "./place.js";
+import { moveTo } from "./place.js";
 import { get } from "./request.js";
 
 /**
@@ -27,7 +27,10 @@ const COLLECTIONS = {
 };
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("value"));
-dialog.addEventListener("close", () => moveTo({ key: null }));
+// This event is asynchronous, so another key may have been opened since.
+dialog.addEventListener("close", () => dialog.open || moveTo({ key: null }));
+
+let lastRequest = 0;
 
 /** @param {Entry} entry */
 export function lengthOf({ type = "", length }) {
@@ -41,15 +44,16 @@ export const ttlOf = ({ ttl_seconds: ttl }) => (ttl == null ? "" : formatDuratio
 function noteOn({ type, error, is_complete: isComplete }) {
   if (!type) return error ?? "This node has no such key.";
   if (type in COLLECTIONS) return `To read its contents, use ${COLLECTIONS[type][0]} on the Redis port.`;
-  return isComplete ? "" : "Only the first 64 KiB are shown. To save the whole value, run:";
+  return isComplete ? "" : "Only the first 64 KiB are shown. To save the whole value, set CORACLE_ENDPOINTS to this cluster, and run:";
 }
 
 /** @param {string} key */
 export async function showValue(key) {
-  moveTo({ key });
+  const ownRequest = ++lastRequest;
   const found = await get("key", { key });
-  if (place.key !== key) return;
-  setText(byId("value-title"), key || "(empty)");
+  if (ownRequest !== lastRequest) return;
+  moveTo({ key });
+  setText(byId("value-title"), (found.key ?? key) || "(empty)");
   showFacts(byId("value-facts"), [
     ["Type", found.type],
     ["Size", found.bytes == null ? lengthOf(found) : formatBytes(found.bytes)],
@@ -65,6 +69,7 @@ export async function showValue(key) {
   setText(byId("value-note"), noteOn(found));
   // Shells differ in how they escape quotes and backslashes between quotes, so `coracle` decodes those.
   const quoted = (found.key ?? key).replace(/'|\\(?!x[0-9a-f]{2})/g, (/** @type {string} */ character) => (character === "'" ? "\\x27" : "\\x5c"));
-  setText(byId("value-command"), found.is_complete === false ? `coracle get --escaped -- '${quoted}' > value` : "");
+  const options = found.outdated ? "--stale --escaped" : "--escaped";
+  setText(byId("value-command"), found.is_complete === false ? `coracle get ${options} -- '${quoted}' > value` : "");
   dialog.showModal();
 }
