@@ -122,7 +122,7 @@ impl Archive {
         Ok(Review {
             has_rival,
             after_hole: after_hole.map(|span| span.name),
-            losses: losses(own, &all, position.oldest, window),
+            losses: losses(own, &all, position, window),
             oldest: own.bases_in(from..=own.end()).next().map(|base| base.index),
             kept: own.segments_in(from..=own.end()).map(|span| span.name).chain(bases).collect(),
             pruning_error: pruned.err(),
@@ -181,14 +181,17 @@ impl Archive {
     }
 }
 
-/// Describes the objects that a history should have, but lacks. It once began at `oldest`.
-fn losses(history: &History, all: &[History], oldest: Option<Index>, window: Duration) -> BTreeSet<String> {
+/// Describes the objects that a history should have, but lacks. It had reached `position` before the listing.
+fn losses(history: &History, all: &[History], position: Position, window: Duration) -> BTreeSet<String> {
     // Pruning leaves a snapshot that predates the window.
     let first = history.bases_in(history.start()..=history.end()).next().filter(|first| {
-        oldest.is_some_and(|oldest| oldest < first.index) && !has_expired(first.modified, history.modified(), window)
+        position.oldest.is_some_and(|oldest| oldest < first.index)
+            && !has_expired(first.modified, history.modified(), window)
     });
     let start = first.map(|first| damaged(&first.name, "the snapshots before it are missing"));
-    let incomplete = history.bases.iter().filter(|base| !base.is_complete);
+    // The listing may have missed the parts of a snapshot that was completed meanwhile.
+    let known = position.base.map_or(Index::ZERO, |base| base.name.end());
+    let incomplete = history.bases.iter().filter(|base| !base.is_complete && base.index <= known);
     let parts = incomplete.map(|base| damaged(&base.name, "some of its parts are missing"));
     missing_entries(history, all).into_iter().chain(start).chain(parts).map(|error| error.to_string()).collect()
 }
