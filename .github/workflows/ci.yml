@@ -25,6 +25,9 @@ jobs:
       - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       # The tests with failing syncs attach strace to a running node.
       - run: sudo sysctl kernel.yama.ptrace_scope=0
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run
 
   macos:
@@ -127,6 +130,9 @@ jobs:
           rustup toolchain install stable --profile minimal --target wasm32-unknown-unknown
           rustup default stable
       - run: cargo build --locked --release --target wasm32-unknown-unknown --manifest-path examples/browser/wasm/Cargo.toml
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: node examples/browser/run.mjs
 
   clients:
@@ -136,6 +142,9 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: cargo xtask clients --all
       - run: |
           export CORACLE_TEST_FULL=1

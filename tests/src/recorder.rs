@@ -67,7 +67,7 @@ impl Recorder {
     pub fn with_redis_ports(cluster: &Cluster, ports: &[String], rng: &mut SeededRng) -> Recorder {
         let client = |number: usize| match number % 2 {
             0 => AnyClient::Grpc(cluster.client(DEADLINE)),
-            _ => AnyClient::Redis(RespClient::new(ports.to_vec(), number / 2, DEADLINE)),
+            _ => AnyClient::Redis(Box::new(RespClient::new(ports.to_vec(), number / 2, DEADLINE))),
         };
         Recorder::with_clients((0..CLIENTS).map(client), rng)
     }
@@ -127,7 +127,7 @@ impl Recorder {
 /// Client of one of the interfaces.
 enum AnyClient {
     Grpc(Client),
-    Redis(RespClient),
+    Redis(Box<RespClient>),
     Program(ProgramClient),
 }
 

@@ -91,7 +91,7 @@ impl Release {
         if !self.programs().iter().all(|program| path(program).is_file()) {
             eprintln!("== building coracle {self}");
             self.with_source(|source| {
-                let mut build = build_command(source)?;
+                let mut build = build_command(source);
                 build.args(self.programs().iter().flat_map(|program| ["--bin", program]));
                 self.programs().iter().try_for_each(|program| {
                     let built = executable_of(&mut build, program)?;
@@ -103,24 +103,19 @@ impl Release {
     }
 }
 
-/// Returns a command that builds programs in `source`, and reuses the third-party crates of the test build.
-fn build_command(source: &Path) -> Result<Command> {
-    // Cargo reuses a crate only with the same features. Those of the tests come from the whole workspace and from
-    // dev-dependencies, which count only if a test or an example is built too.
-    let examples = source.join("crates/server/examples");
-    fs::create_dir_all(&examples)?;
-    fs::write(examples.join("empty.rs"), "//! Enables dev-dependencies.\nfn main() {}\n")?;
+/// Returns a command that builds programs in `source`. All releases share their intermediate files.
+fn build_command(source: &Path) -> Command {
     let mut build = cargo();
-    build.current_dir(source).args(["build", "--locked", "--workspace", "--example", "empty"]);
-    // Only intermediate files are shared, so `target/debug/coracle` remains the current version.
-    build.env("CARGO_BUILD_BUILD_DIR", root().join("target")).arg("--target-dir").arg(source.join("target"));
+    build.current_dir(source).args(["build", "--locked", "--workspace"]);
+    build.env("CARGO_BUILD_BUILD_DIR", root().join("target/released/build"));
+    build.arg("--target-dir").arg(source.join("target"));
     build.args(["--config=profile.dev.debug=false", "--config=profile.dev.incremental=false"]);
-    // `.ci/run` compiles with clippy. Neither lints nor the simulator's optimizations are worth their time here.
-    build.env_remove("RUSTC_WRAPPER");
+    // A release cannot follow the lints of later compilers, and the simulator's optimizations are not worth their time.
+    build.env_remove("RUSTC_WRAPPER").env("CARGO_ENCODED_RUSTFLAGS", "--cap-lints=allow");
     for package in ["core", "replica"] {
         build.arg(format!("--config=profile.dev.package.coracle-{package}.opt-level=0"));
     }
-    Ok(build)
+    build
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use sysinfo::System;
 /// Returns the machine's memory in bytes, or the process's container or cgroup limit if that is lower.
 /// Returns `None` if the system does not report it.
 pub fn machine_memory() -> Option<u64> {
-    let mut system = System::new();
+    let mut system = System::new().ok()?;
     system.refresh_memory();
     let total = Some(system.total_memory()).filter(|bytes| *bytes > 0)?;
     let container = system.cgroup_limits().map(|limits| limits.total_memory);

@@ -232,7 +232,7 @@ struct View {
 impl View {
     fn new(members: Membership, standing: Standing, state: MembershipState) -> View {
         let is_catching_up = matches!(standing, Standing::Removed { .. }) && state != MembershipState::Removed;
-        View { members, standing: Some(standing).filter(|_| !is_catching_up) }
+        View { members, standing: (!is_catching_up).then_some(standing) }
     }
 
     fn of_running(state: &SharedNodeState) -> Option<View> {

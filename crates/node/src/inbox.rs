@@ -225,8 +225,7 @@ impl Inbox {
     /// Records that a caller has its outcome. One that was not awaited only ends the wait early.
     #[inline]
     pub(crate) fn note_caller(&self) {
-        if self.awaited_callers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) == Ok(1)
-        {
+        if self.awaited_callers.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) == Ok(1) {
             self.wake_for_collected();
         }
     }

@@ -28,7 +28,7 @@ impl RedisStore {
     pub(crate) fn new(client: Client) -> RedisStore {
         if matches!(client.get_connection_info().addr(), ConnectionAddr::TcpTls { .. }) {
             // A process with more than one cryptography provider has to choose one. An earlier choice stays.
-            let _earlier_choice = rustls::crypto::ring::default_provider().install_default();
+            let _earlier_choice = rustls::crypto::aws_lc_rs::default_provider().install_default();
         }
         RedisStore { client }
     }

@@ -83,7 +83,7 @@ impl Mark {
 
 /// Returns the sequence number in a mark file, or 0 if no slot is valid.
 pub(crate) fn durable_in(file: &[u8]) -> u64 {
-    file.chunks_exact(SECTOR).filter_map(decode).max().unwrap_or(0)
+    file.as_chunks::<SECTOR>().0.iter().filter_map(|slot| decode(slot)).max().unwrap_or(0)
 }
 
 /// Returns whether each slot in a mark file is valid or was never written.

@@ -414,7 +414,7 @@ fn plain_settings() -> RedisConnectionInfo {
 
 /// Installs the crypto provider, which is required if a process links more than one. An earlier choice is kept.
 fn choose_tls_provider() {
-    let _earlier_choice = rustls::crypto::ring::default_provider().install_default();
+    let _earlier_choice = rustls::crypto::aws_lc_rs::default_provider().install_default();
 }
 
 /// Returns a random token that identifies this store instance.

@@ -55,7 +55,7 @@ pub(crate) fn pairs(values: &[Value]) -> Result<Vec<(String, String)>, String> {
     if !values.len().is_multiple_of(2) {
         return Err(format!("a list of {} names and values, expected an even number", values.len()));
     }
-    Ok(values.chunks_exact(2).map(|pair| (to_text(&pair[0]), to_text(&pair[1]))).collect())
+    Ok(values.as_chunks().0.iter().map(|[name, value]| (to_text(name), to_text(value))).collect())
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use parking_lot::{Mutex, const_mutex};
+use parking_lot::Mutex;
 
 use crate::wire::{MARK, Response};
 
@@ -19,7 +19,7 @@ const CAP_MARK: [u8; 3] = [MARK[0], MARK[1], 6];
 type Extend = Arc<dyn Fn(usize) -> bool + Send + Sync>;
 
 /// The extensions for the queries in progress. A query reaches its replica as bytes, so it can only carry an ID.
-static EXTENSIONS: Mutex<BTreeMap<u64, Extend>> = const_mutex(BTreeMap::new());
+static EXTENSIONS: Mutex<BTreeMap<u64, Extend>> = Mutex::new(BTreeMap::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A size limit for a query's response.

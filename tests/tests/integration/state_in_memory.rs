@@ -51,9 +51,9 @@ async fn c07_state_in_memory_is_rebuilt_from_the_log() {
     let cluster = in_memory(&[]);
     let ledger = Ledger::start(&cluster);
     ledger.wait_for_progress();
-    for node in 0..3 {
-        assert_eq!(snapshots(&cluster.nodes[node].data), 0);
-        assert!(!cluster.nodes[node].data.join("state").exists(), "a state in memory needs no database");
+    for node in &cluster.nodes {
+        assert_eq!(snapshots(&node.data), 0);
+        assert!(!node.data.join("state").exists(), "a state in memory needs no database");
     }
     survives_kills(cluster, ledger).await;
 }

@@ -31,8 +31,11 @@ impl Toolchain {
         })
     }
 
-    /// Returns the oldest supported Rust version, from rustup or conda-forge.
+    /// Returns the oldest supported Rust version: the user's, or one from rustup or conda-forge.
     pub(super) fn minimum() -> Result<Self> {
+        if stdout_of(rustc().arg("--version"))?.starts_with(&format!("rustc {RUST_MIN}.")) {
+            return Self::of(&mut rustc());
+        }
         let own = Self::of(builder("rustup").env("RUSTUP_AUTO_INSTALL", "0").args(["run", RUST_MIN, "rustc"]));
         own.or_else(|_| Self::download(&[])).with_context(|| {
             format!("Rust {RUST_MIN} is missing (`rustup toolchain install {RUST_MIN}`), and the download failed")

@@ -8,7 +8,7 @@ use std::{
 };
 
 use object_store::{
-    RetryConfig, StaticCredentialProvider,
+    ClientConfigKey, RetryConfig, StaticCredentialProvider,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider, Checksum},
     path::Path,
 };
@@ -102,6 +102,7 @@ impl S3Builder {
         let (bucket, root) = parse_url(&self.url)?;
         let mut options = self.options.clone().with_bucket_name(bucket);
         let mut place = self.url.clone();
+        let mut is_plaintext = false;
         if let Some(endpoint) = self.get(Key::S3Endpoint).or_else(|| self.get(Key::Endpoint)) {
             let mut endpoint = parse_endpoint(&endpoint)?;
             if self.is_enabled(Key::VirtualHostedStyleRequest) {
@@ -113,8 +114,9 @@ impl S3Builder {
                 }
             }
             place += &format!(" at {}", endpoint.origin().ascii_serialization());
+            is_plaintext = endpoint.scheme() == "http";
             options = options
-                .with_allow_http(endpoint.scheme() == "http")
+                .with_allow_http(is_plaintext)
                 .with_config(Key::S3Endpoint, endpoint.as_str().trim_end_matches('/'));
         }
         let region = self.get(Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
@@ -124,7 +126,12 @@ impl S3Builder {
         let retry = RetryConfig { max_retries: QUICK_RETRIES, retry_timeout: TIMEOUT / 2, ..RetryConfig::default() };
         let options = options.with_region(region).with_retry(retry);
         let credentials = self.credential_provider(&options)?;
-        let bucket = connect(options.with_credentials(credentials).with_http_connector(Connector))?;
+        let mut options = options.with_credentials(credentials).with_http_connector(Connector);
+        if is_plaintext {
+            // The HTTP client otherwise needs the system's root certificates, which a small container lacks.
+            options = options.with_config(Key::Client(ClientConfigKey::NoSystemCertificates), "true");
+        }
+        let bucket = connect(options)?;
         let has_sorted_listings = !self.is_enabled(Key::S3Express);
         Ok(S3 { place, bucket, root, has_sorted_listings, requests: Arc::new(RequestThread::start()?) })
     }

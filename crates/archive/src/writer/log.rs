@@ -78,7 +78,7 @@ impl Leader<'_> {
                 }
                 let is_full = pending.is_full();
                 let next = Pending::starting_at(pending.next);
-                last = Some(uploaded).filter(|_| pending.count > 0).or(last);
+                last = (pending.count > 0).then_some(uploaded).or(last);
                 self.upload_segment(run, std::mem::replace(&mut pending, next).entries).await;
                 if has_gap {
                     return;

@@ -14,7 +14,7 @@ use tokio::{sync::mpsc, time::timeout};
 use crate::cluster::{Failure, Recorder};
 
 /// The pinned packages.
-const PACKAGES: [&str; 2] = ["bullmq@6.9.0", "ioredis@6.2.0"];
+const PACKAGES: [&str; 2] = ["bullmq@6.9.14", "ioredis@6.2.0"];
 /// Number of jobs that wait or run for each job that the worker can run, so that the queue is rarely empty.
 const BACKLOG: usize = 4;
 /// Maximum time without a completed job.

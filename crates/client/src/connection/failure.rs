@@ -178,9 +178,7 @@ fn tls_misconfiguration(error: &(dyn std::error::Error + 'static)) -> Option<Str
         InvalidCertificate(UnknownIssuer | BadSignature) => "the node's certificate was not issued by a trusted CA",
         InvalidCertificate(
             UnsupportedSignatureAlgorithmContext { .. } | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
-        ) => {
-            "the node's certificate uses an unsupported signature algorithm, such as a P-521 key or ECDSA with SHA-512"
-        }
+        ) => "the node's certificate uses an unsupported signature algorithm, such as Ed448 or SHA-1",
         // The error lists the hosts in the certificate.
         InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => return Some(error.to_string()),
         _ => return None,

@@ -163,7 +163,7 @@ impl Gateway {
             let mut status = self.0.link.status();
             let _ = timeout(ANNOUNCEMENT_WAIT, status.wait_for(|it| it.versions.accepted().0 >= version)).await;
         }
-        let once = Some(key).filter(|_| !probes::REMOTE_RETRY_REPEATED.is_on());
+        let once = (!probes::REMOTE_RETRY_REPEATED.is_on()).then_some(key);
         let command = Command::Apply { once, version, encoding: Encoding::Lossless, payload: &payload };
         let mut response = self.attempt(author, key, command).await?;
         if Response::decode(&response) == Some(Response::Stored) {

@@ -18,7 +18,7 @@ async fn c29_replicas_on_different_engines_agree_under_writes() {
     let nodes = build_all(addresses.into_iter().zip(storages).map(node).collect()).await;
     let db = nodes[0].db();
     let writer = tokio::spawn(async move {
-        for number in 0_u64.. {
+        for number in 0..=u64::MAX {
             // A write may time out on a busy machine. Only the load matters.
             let _ = db.put(format!("key-{}", number % 50), number.to_string()).await;
         }

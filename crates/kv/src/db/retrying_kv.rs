@@ -85,7 +85,7 @@ impl RetryingKv {
         let count = |scans: u32| scans.checked_sub(1);
         // Almost all stores support the request, and a load is cheaper than an atomic update.
         self.scans_without_open.load(Ordering::Relaxed) > 0
-            && self.scans_without_open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
+            && self.scans_without_open.try_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
     }
 
     pub(super) async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<ReadResponse> {

@@ -299,10 +299,10 @@ pub(super) fn data_key(key: &[u8]) -> Bytes {
 }
 
 /// Like `data_key`, but usually without allocating, for lookups.
-pub(super) fn lookup_key(key: &[u8]) -> SmallVec<[u8; 128]> {
+pub(super) fn lookup_key(key: &[u8]) -> SmallVec<u8, 128> {
     let mut row = SmallVec::with_capacity(1 + key.len());
     row.push(DATA);
-    row.extend_from_slice(key);
+    row.extend_from_slice_copy(key);
     row
 }
 

@@ -233,7 +233,7 @@ impl StateReader for ProcedureFeed {
 /// Unlike a [`Pager`], this does not read ahead, because the next row may lie behind many deleted rows.
 fn newest_page(view: View<'_>, rows: ScanRange, limit: usize) -> coracle_storage::Result<ScanPage> {
     let mut buffer = Vec::new();
-    let mut lengths = SmallVec::<[(usize, usize); 8]>::new();
+    let mut lengths = SmallVec::<(usize, usize), 8>::new();
     let mut more = false;
     layout::visit(view.kv, rows, limit, |row, bytes| {
         let (key, (head, value)) = (layout::user_key(row), ValueHead::decode(row, bytes)?);

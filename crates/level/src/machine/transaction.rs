@@ -75,7 +75,7 @@ pub(super) struct Change {
 #[derive(Default)]
 pub(super) struct Changes {
     /// The first changes, as long as their keys ascend.
-    sorted: SmallVec<[(Bytes, Change); 1]>,
+    sorted: SmallVec<(Bytes, Change), 1>,
     rest: IndexMap<Bytes, Change>,
     /// The steps that hide a range. Keys that the transaction also accesses one by one are deleted like any other.
     hidings: Vec<Hiding>,
@@ -410,7 +410,7 @@ impl Changes {
 
 impl IntoIterator for Changes {
     type Item = (Bytes, Change);
-    type IntoIter = std::iter::Chain<smallvec::IntoIter<[(Bytes, Change); 1]>, indexmap::map::IntoIter<Bytes, Change>>;
+    type IntoIter = std::iter::Chain<smallvec::IntoIter<(Bytes, Change), 1>, indexmap::map::IntoIter<Bytes, Change>>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.sorted.into_iter().chain(self.rest)

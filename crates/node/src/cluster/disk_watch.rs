@@ -53,7 +53,7 @@ impl DiskWatch {
         let mut groups = Vec::new();
         let mut is_tight = false;
         let mut measurements = 0;
-        for round in 0_u64.. {
+        for round in 0..=u64::MAX {
             let began = Instant::now();
             loop {
                 if groups.is_empty() {

@@ -99,7 +99,7 @@ impl EventLoop {
         for member in self.state.take_unconfirmed_rejections() {
             let question = MemberQuestion { group: self.state.group(), cluster: status.membership.cluster, member };
             // Version 0.1.0 does not answer it.
-            let question = Some(question).filter(|_| status.format() > ClusterFormat::V0_1_0.number());
+            let question = (status.format() > ClusterFormat::V0_1_0.number()).then_some(question);
             let state = self.state.clone();
             let transport = self.transport.clone();
             let inbox = self.inbox.clone();

@@ -236,7 +236,7 @@ mod tests {
             let start = now - millis(log_time) + ahead;
             let replica = Replica(estimate, (start - 3, start + 3));
             let reading = ClockReading { log_time, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
-            let read_clock = &|| Ok(Some(reading).filter(|_| has_reading));
+            let read_clock = &|| Ok(has_reading.then_some(reading));
             let clock = Clock::default();
             let db = Db::new(Settings { read_clock, ..Settings::new(&replica, &clock, Layout::Versioned) }, 0);
             let time = db.unix_millis().unwrap();

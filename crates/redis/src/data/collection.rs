@@ -5,12 +5,12 @@
 
 use std::{collections::HashSet, rc::Rc};
 
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
 use coracle_kv::{
     Expiry,
     procedure::{Effect, elements_prefix},
 };
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::{
     Db, Failure, Head, Kind, Layout, Packed, Placement, Result, Rows, Scan, keys,

@@ -289,7 +289,8 @@ impl Client {
 
     /// Sends a request through the native API.
     fn native<T>(&mut self, request: impl AsyncFnOnce(&Level) -> coracle::level::Result<T>) -> Outcome<T> {
-        let host = Some(self.any_host()).filter(|_| self.host.is_some() || self.rng.bool());
+        let host = self.any_host();
+        let host = (self.host.is_some() || self.rng.bool()).then_some(host);
         let level = self.level.get_or_insert_with(|| self.clients.level(APPLICATION, host));
         allowed(self.clients.block_on(request(level)).map_err(Failure::from))
     }

@@ -128,7 +128,7 @@ fn reap_until(command: u32) -> io::Result<ExitStatus> {
 /// Lists this process's running descendants, without the subtrees of `excluded`. Parents come first, so that a script
 /// is stopped before it can move on to its next line.
 fn descendants(excluded: &[Pid]) -> Vec<Pid> {
-    let mut system = System::new();
+    let Ok(mut system) = System::new() else { return Vec::new() };
     system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().without_tasks());
     let alive = || system.processes().values().filter(|it| it.status() != ProcessStatus::Zombie);
     let mut found = vec![Pid::from_u32(std::process::id())];

@@ -285,7 +285,9 @@ fn tls_and_users_protect_every_port_of_an_embedded_node() {
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&ca).unwrap()).unwrap();
-    let config = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
+    let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     let secure = || {
         let session = rustls::ClientConnection::new(config.clone(), http.ip().into()).unwrap();
         rustls::StreamOwned::new(session, connect(http))

@@ -149,7 +149,8 @@ impl Client<'_> {
     fn tls_config(&self) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.files.path("ca.pem")).unwrap()).unwrap();
-        let config = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+        let config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         let Some(owner) = self.certificate.map(|owner| self.files.path(owner)) else {
             return config.with_no_client_auth();
         };

@@ -5,12 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use aws_lc_rs::{aead, hkdf};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use coracle::{
     client::Credentials,
     level::{Condition, Expiry, HandleOptions, ReadAt, Result, Step, StepResult, Transaction, internal::retry},
 };
-use ring::{aead, hkdf};
 use tokio::time::sleep;
 
 use super::{

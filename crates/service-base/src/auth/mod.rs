@@ -288,7 +288,7 @@ fn from_authorization(header: &[u8]) -> Result<Credentials> {
         if scheme.eq_ignore_ascii_case("Bearer") {
             return Some(Credentials::Token(value.trim().to_owned()));
         }
-        let value = Some(value.trim()).filter(|_| scheme.eq_ignore_ascii_case("Basic"))?;
+        let value = scheme.eq_ignore_ascii_case("Basic").then_some(value.trim())?;
         let text = String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()?;
         let (user, password) = text.split_once(':')?;
         Some(Credentials::Password { user: user.to_owned(), password: password.to_owned() })

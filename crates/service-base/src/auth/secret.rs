@@ -5,11 +5,11 @@
 
 use std::{io, num::NonZeroU32};
 
-use coracle::storage::internal::simulator::limit;
-use ring::{
+use aws_lc_rs::{
     digest, pbkdf2,
     rand::{SecureRandom, SystemRandom},
 };
+use coracle::storage::internal::simulator::limit;
 
 const PASSWORD: &str = "pbkdf2-sha512";
 const TOKEN: &str = "sha256";

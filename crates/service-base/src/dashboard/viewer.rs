@@ -85,7 +85,7 @@ impl Viewer {
                 keys = keys => return Some(keys),
             };
             match update {
-                Ok(update) => return Some(update).filter(|_| self.caller.user().is_ok()),
+                Ok(update) => return self.caller.user().is_ok().then_some(update),
                 // The viewer is too slow, and continues with the latest updates.
                 Err(broadcast::error::RecvError::Lagged(_)) => {}
                 Err(broadcast::error::RecvError::Closed) => return None,

@@ -281,7 +281,7 @@ impl Api {
             request.extensions_mut().insert(Arc::clone(&meter));
             request.extensions_mut().insert(activity);
         }
-        let arrival_time_max = Some(self.kv.limits.request_time_max).filter(|_| !is_stream);
+        let arrival_time_max = (!is_stream).then_some(self.kv.limits.request_time_max);
         let request =
             request.map(|body| MeteredBody::new(body, BodyKind::Request, meter).arriving_within(arrival_time_max));
         let respond = pin!(async move {

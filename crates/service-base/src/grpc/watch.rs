@@ -169,7 +169,7 @@ impl WatchStream {
             match self.poll_entry(cx) {
                 Poll::Ready(Ok(mut entry)) => {
                     let part = entry.next_part(&mut bytes);
-                    self.entry = Some(entry).filter(|_| part.is_partial);
+                    self.entry = part.is_partial.then_some(entry);
                     entries.push(part);
                 }
                 Poll::Ready(Err(error)) => self.error = Some(after_login(error)),

@@ -80,9 +80,8 @@ impl PortSecurity {
 
     pub(crate) fn has_tls(&self) -> bool {
         #[cfg(feature = "tls")]
-        if self.tls.is_some() {
-            return true;
-        }
+        return self.tls.is_some();
+        #[cfg(not(feature = "tls"))]
         false
     }
 

@@ -148,10 +148,10 @@ impl Judge {
         for counter in 0..self.begun.len() {
             self.counter(since, counter, found(counter_key(counter)))?;
         }
-        for register in 0..self.begun.len() {
+        for (register, revision) in since.registers.iter().enumerate() {
             match found(register_key(register)) {
                 Some(value) => self.was_begun(register, value)?,
-                None if since.registers[register] == Revision(0) => {}
+                None if *revision == Revision(0) => {}
                 None => return Err(stale(format!("a scan does not contain register {register}"))),
             }
         }

@@ -92,7 +92,7 @@ impl Encoder {
         let copy = (self.parts + self.data_sectors()) * SECTOR;
         debug_assert_eq!(self.block.len(), self.parts * SECTOR + self.data_len);
         self.block.resize(copy, 0);
-        for (number, sector) in self.block[self.parts * SECTOR..].chunks_exact(SECTOR).enumerate() {
+        for (number, sector) in self.block[self.parts * SECTOR..].as_chunks::<SECTOR>().0.iter().enumerate() {
             self.body.extend_from_slice(&data_checksum(salt, sequence, number, sector).to_le_bytes());
         }
         let sectors = self.sectors();
@@ -243,8 +243,8 @@ pub(crate) fn find(segment: &[u8], position: usize, salt: u64, sequence: u64) ->
 
 /// Returns whether a header sector from a block later than `sequence` lies at or after `position`.
 pub(crate) fn has_later(segment: &[u8], position: usize, salt: u64, sequence: u64) -> bool {
-    let sectors = segment[position..].chunks_exact(SECTOR);
-    sectors.filter_map(|sector| Frame::read(salt, sector)).any(|frame| frame.sequence > sequence)
+    let (sectors, _) = segment[position..].as_chunks::<SECTOR>();
+    sectors.iter().filter_map(|sector| Frame::read(salt, sector)).any(|frame| frame.sequence > sequence)
 }
 
 /// Checks every sector in the block at `position`. `frame` comes from one of its header sectors.

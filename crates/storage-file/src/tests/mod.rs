@@ -42,7 +42,7 @@ fn membership() -> Membership {
 }
 
 fn hard_state(term: u64, commit: u64) -> HardState {
-    let voted_for = Some(NodeId(term)).filter(|_| !term.is_multiple_of(3));
+    let voted_for = (!term.is_multiple_of(3)).then_some(NodeId(term));
     HardState { term: Term(term), voted_for, commit_index: Index(commit), is_repairing: term.is_multiple_of(5) }
 }
 

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::heads::Heads;
 
 /// Lowest key of a part. Up to 24 bytes are stored inline, so that comparing keys needs no other memory.
-pub(super) type FirstKey = SmallVec<[u8; 24]>;
+pub(super) type FirstKey = SmallVec<u8, 24>;
 
 /// Parts in the order of their keys. There is at least one.
 /// A key belongs to the last part that starts at or before it, or else to the first part.

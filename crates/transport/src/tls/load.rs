@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustls::{
-    crypto::ring::default_provider,
+    crypto::aws_lc_rs::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime, pem, pem::PemObject},
     sign::CertifiedKey,
 };
@@ -18,7 +18,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use super::certificate::{Expiry, date, validity};
 
 /// Explains a certificate whose signature cannot be checked.
-pub(super) const UNSUPPORTED_SIGNATURE: &str = "its CA uses an unsupported signature algorithm, such as P-521 or ECDSA with SHA-512; use ECDSA on P-256 or P-384 with SHA-256 or SHA-384, Ed25519, or RSA with at least 2048 bits";
+pub(super) const UNSUPPORTED_SIGNATURE: &str = "its CA uses an unsupported signature algorithm, such as Ed448 or SHA-1; use ECDSA on P-256, P-384 or P-521, Ed25519, or RSA with at least 2048 bits";
 /// Maximum size of a certificate or key file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -247,7 +247,7 @@ fn check_key(
     let signer = default_provider().key_provider.load_private_key(key.clone_key());
     let signer = signer.map_err(|error| TlsFileError::Key {
         file: files.key.clone(),
-        reason: format!("{error}; use an ECDSA P-256 or P-384, Ed25519 or RSA key"),
+        reason: format!("{error}; use an ECDSA P-256, P-384 or P-521, Ed25519 or RSA key"),
     })?;
     match CertifiedKey::new(chain.to_vec(), signer).keys_match() {
         Err(rustls::Error::InconsistentKeys(_)) => {

@@ -166,7 +166,7 @@ impl PartialEq for Tls {
 impl Eq for Tls {}
 
 fn configure(identity: Identity) -> Result<Tls, Box<dyn std::error::Error>> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let Identity { anchors, chain, key, expiries } = identity;
     let roots = Arc::new(RootCertStore { roots: anchors });
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;

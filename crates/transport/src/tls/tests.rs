@@ -92,7 +92,7 @@ impl Ca {
         let mut roots = RootCertStore::empty();
         let pem = fs::read(self.folder.path().join("ca.pem")).unwrap();
         roots.add(CertificateDer::from_pem_slice(&pem).unwrap()).unwrap();
-        let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .with_root_certificates(roots)
@@ -197,7 +197,7 @@ fn only_the_issuing_ca_in_a_bundle_is_reported_as_expiring() {
     assert_eq!(expiring, [1, 0]);
 }
 
-/// `rcgen` cannot generate such certificates with ring, so they come from OpenSSL. They are valid until 2120.
+/// `rcgen` cannot generate such certificates, so they come from OpenSSL. They are valid until 2120.
 #[test]
 fn ca_with_an_unsupported_kind_of_signature_is_named_in_the_error() {
     let file = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/tests/certificates").join(name);
@@ -207,13 +207,11 @@ fn ca_with_an_unsupported_kind_of_signature_is_named_in_the_error() {
         key: file(&format!("{name}.key")),
     };
     Tls::load(&files("rsa-sha512")).unwrap();
-    for name in ["p521", "ecdsa-sha512"] {
-        let reason = load_error(&files(name));
-        assert!(reason.contains(&format!("{name}.pem cannot be used")), "{reason}");
-        assert!(reason.contains("P-521 or ECDSA with SHA-512"), "{reason}");
-    }
-    let key = load_error(&TlsFiles { key: file("p521-own.key"), ..files("rsa-sha512") });
-    assert!(key.contains("p521-own.key cannot be used") && key.contains("P-256 or P-384"), "{key}");
+    Tls::load(&files("p521")).unwrap();
+    let reason = load_error(&files("ed448"));
+    assert!(reason.contains("ed448.pem cannot be used") && reason.contains("such as Ed448"), "{reason}");
+    let key = load_error(&TlsFiles { key: file("ed448-own.key"), ..files("rsa-sha512") });
+    assert!(key.contains("ed448-own.key cannot be used") && key.contains("Ed25519 or RSA key"), "{key}");
 }
 
 fn certificate_for(ca: &Ca, host: &str) -> PeerCertificate {
@@ -306,7 +304,7 @@ fn trusting(ours: &Ca, theirs: &Ca) -> Arc<ClientConfig> {
     roots.add(CertificateDer::from_pem_slice(&pem(&trusted.ca)).unwrap()).unwrap();
     let chain = vec![CertificateDer::from_pem_slice(&pem(&files.certificate)).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(&pem(&files.key)).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_protocol_versions(&[&TLS13])
         .unwrap()
         .with_root_certificates(roots);

@@ -73,6 +73,9 @@ async fn c40_keys_are_restored_from_s3_after_leader_kills_an_outage_and_the_loss
         ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
         ("AWS_SESSION_TOKEN", ""),
         ("NO_PROXY", "127.0.0.1"),
+        // A plaintext endpoint needs no root certificates.
+        ("SSL_CERT_FILE", "/dev/null"),
+        ("SSL_CERT_DIR", ""),
     ];
     let run = |line: &str| shell(&format!("coracle {line}"), folder.path(), &variables, "");
     let list = || run(&format!("archive list {ARCHIVE} --archive-key right.key --json"));

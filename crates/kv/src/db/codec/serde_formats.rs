@@ -45,12 +45,18 @@ macro_rules! serde_format {
 #[cfg(feature = "json")]
 serde_format!(
     /// Stores values as JSON, which other applications can read.
-    Json, "JSON", serde_json::to_writer, serde_json::from_slice
+    Json,
+    "JSON",
+    serde_json::to_writer,
+    serde_json::from_slice
 );
 
 #[cfg(feature = "msgpack")]
 serde_format!(
     /// Stores values as MessagePack, which is more compact than JSON and supports byte strings. Structs are encoded as
     /// maps keyed by field name.
-    Msgpack, "MessagePack", rmp_serde::encode::write_named, rmp_serde::from_slice
+    Msgpack,
+    "MessagePack",
+    rmp_serde::encode::write_named,
+    rmp_serde::from_slice
 );

@@ -141,7 +141,7 @@ fn changes_that_are_reclaimed_and_discarded_in_one_batch_are_deleted() {
     run(&mut machine, vec![Entry::time(LogTime::ZERO), entry(disable)]);
     reclaim_all(&mut machine);
     machine.maintain().unwrap();
-    assert_eq!([b'h', b'j'].map(|kind| layout::RowScan::new(&*machine.kv, layout::all(kind)).count()), [0, 0]);
+    assert_eq!(b"hj".map(|kind| layout::RowScan::new(&*machine.kv, layout::all(kind)).count()), [0, 0]);
 }
 
 #[test]

@@ -140,8 +140,8 @@ impl Entry {
         let has = |flag| flags.contains(&flag);
         let family = match self.spec.family() {
             _ if self.is_container() || matches!(self.spec.name, "memory" | "sort" | "sort_ro") => None,
-            "generic" => Some("keyspace").filter(|_| !matches!(self.spec.name, "hscan" | "sscan" | "zscan")),
-            "pubsub" => Some("pubsub").filter(|_| has("pubsub")),
+            "generic" => (!matches!(self.spec.name, "hscan" | "sscan" | "zscan")).then_some("keyspace"),
+            "pubsub" => has("pubsub").then_some("pubsub"),
             "server" => None,
             "sorted-set" => Some("sortedset"),
             "transactions" => Some("transaction"),

@@ -104,7 +104,7 @@ fn watch_signals(loader: &Loader) -> Outcome<Arc<AtomicBool>> {
         signals.wait().await;
         flag.store(true, Ordering::Relaxed);
         signals.wait().await;
-        report::incomplete(Failure::new(Code::Unknown, "interrupted during the switch-over")).report(is_json);
+        let _ = report::incomplete(Failure::new(Code::Unknown, "interrupted during the switch-over")).report(is_json);
         process::exit(Code::Unknown as i32);
     });
     Ok(stop)

@@ -139,7 +139,7 @@ fn tls_config([ca, certificate, key]: [Option<Bytes>; 3]) -> Outcome<Arc<ClientC
         if roots.add_parsable_certificates(trusted).0 == 0 {
             return Err("no CA certificate found".into());
         }
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
         let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
         Ok(match certificate.zip(key) {
             Some((own, key)) => builder.with_client_auth_cert(chain(&own)?, private(&key)?)?,

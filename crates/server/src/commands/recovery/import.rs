@@ -209,7 +209,7 @@ async fn copy(etcd: &mut Etcd, limits: &Limits) -> Outcome<Copied> {
                 skipped += 1;
                 continue;
             }
-            let lease = Some(LeaseId(lease.cast_unsigned())).filter(|_| lease != 0);
+            let lease = (lease != 0).then_some(LeaseId(lease.cast_unsigned()));
             leases.extend(lease);
             let [created, modified] = [create_revision, mod_revision].map(|it| Revision(it.unsigned_abs()));
             let value = Value { value, created, modified, version: version.unsigned_abs() };

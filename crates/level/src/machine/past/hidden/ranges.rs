@@ -3,12 +3,12 @@
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::api::KeyRange;
 
 /// Disjoint ranges, each with whether another range covers it.
-pub(crate) type Pieces = SmallVec<[(KeyRange, bool); 1]>;
+pub(crate) type Pieces = SmallVec<(KeyRange, bool), 1>;
 
 /// Returns the stricter of two lower or upper bounds.
 fn stricter<'a>(one: &'a Bound<Bytes>, other: &'a Bound<Bytes>, is_lower: bool) -> &'a Bound<Bytes> {
@@ -48,7 +48,7 @@ pub(crate) fn overlap(one: &KeyRange, other: &KeyRange) -> bool {
 
 /// Splits a range at the bounds of `covers`. The pieces are in scan order, and none is empty.
 pub(crate) fn pieces<'a>(range: &KeyRange, covers: impl IntoIterator<Item = &'a KeyRange>, reverse: bool) -> Pieces {
-    let mut pieces: Pieces = if range.is_empty() { Pieces::new() } else { smallvec![(range.clone(), false)] };
+    let mut pieces: Pieces = if range.is_empty() { Pieces::new() } else { [(range.clone(), false)].into() };
     for cover in covers.into_iter().filter(|cover| overlap(range, cover)) {
         for (piece, is_covered) in std::mem::take(&mut pieces) {
             let Some(both) = intersection(&piece, cover).filter(|_| !is_covered) else {
