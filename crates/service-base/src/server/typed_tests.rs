@@ -226,8 +226,9 @@ async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_afte
     let (outcome, ()) = tokio::join!(handle.propose(ADD), async {
         cluster.wait_until("the command to be appended", async || last_index() > before).await;
         drop(servers.remove(accepting));
-        cluster.heal();
     });
+    // Not earlier, because a dropped server can still deliver a reply while it shuts down.
+    cluster.heal();
     assert!(matches!(outcome, Err(TypedError::Unknown(_))), "{outcome:?}");
 }
 
