@@ -1,4 +1,4 @@
-//! Tells tests how much to run, and reports what they skip.
+//! Tells tests how much to run, finds the programs that they run, and reports what they skip.
 
 mod redis;
 
@@ -6,6 +6,7 @@ use std::{
     env,
     io::{self, Write},
     net::TcpListener,
+    path::PathBuf,
     thread,
 };
 
@@ -60,6 +61,18 @@ pub fn skip(requirement: &str, reason: &str) {
         format!("skipped: {} needs {requirement}: {}\n", test.name().unwrap_or("a test"), reason.replace('\n', " "));
     // The test harness captures the output of `eprintln`, and hides it when the test passes.
     io::stderr().write_all(line.as_bytes()).expect("standard error is writable");
+}
+
+/// Returns the path of an example, which `cargo test` builds along with the tests.
+///
+/// # Panics
+/// Panics if the example has not been built.
+pub fn example(name: &str) -> PathBuf {
+    let test = env::current_exe().expect("a test has a path");
+    let file = format!("examples/{name}{}", env::consts::EXE_SUFFIX);
+    // The depth of a test below its profile's folder is up to cargo.
+    let found = test.ancestors().map(|folder| folder.join(&file)).find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("the example {name} is not built: run `cargo build --workspace --examples`"))
 }
 
 /// Returns whether this is Linux, and reports a skip with `reason` if not.

@@ -4,7 +4,6 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
-    path::PathBuf,
     process::{Child, Command, Stdio},
     sync::mpsc,
     thread,
@@ -13,17 +12,8 @@ use std::{
 
 use crate::common::DEADLINE;
 
-/// Returns the path of an example, which `cargo test` has built next to this test.
-pub(crate) fn built(example: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let built =
-        test.ancestors().nth(2).unwrap().join("examples").join(example).with_extension(std::env::consts::EXE_EXTENSION);
-    assert!(built.exists(), "{} is not built: run `cargo build -p coracle --examples`", built.display());
-    built
-}
-
 pub(crate) fn run(example: &str) {
-    let output = Command::new(built(example)).output().unwrap();
+    let output = Command::new(coracle_test_scope::example(example)).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -56,7 +46,7 @@ struct WebExample {
 
 impl WebExample {
     fn start(example: &str, servers: usize) -> WebExample {
-        let mut process = Command::new(built(example)).stdout(Stdio::piped()).spawn().unwrap();
+        let mut process = Command::new(coracle_test_scope::example(example)).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let mut example = WebExample { process, servers: Vec::new() };
         let (sender, printed) = mpsc::channel();
@@ -172,7 +162,7 @@ fn axum_example_replicates_through_its_http_ports_and_checks_the_token() {
     let reserved = crate::common::reserve(3);
     let servers: Vec<_> = reserved.iter().map(|it| it.replace("/ip4/", "").replace("/tcp/", ":")).collect();
     let start = |at: usize| {
-        let mut command = Command::new(built("axum_peers"));
+        let mut command = Command::new(coracle_test_scope::example("axum_peers"));
         let process =
             command.env("PEER_TOKEN", "secret").args(servers.iter().cycle().skip(at).take(3)).spawn().unwrap();
         WebExample { process, servers: vec![servers[at].clone()] }

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use crate::{common::DEADLINE, examples::built};
+use crate::common::DEADLINE;
 
 /// Processes that are killed at the end of the test.
 struct Processes(Vec<Child>);
@@ -32,7 +32,8 @@ fn processes_over_udp_form_a_cluster() {
     let (sender, printed) = mpsc::channel();
     let mut processes = Processes(Vec::new());
     for _ in 0..3 {
-        let mut process = Command::new(built("udp")).args(&addresses).stdout(Stdio::piped()).spawn().unwrap();
+        let mut process =
+            Command::new(coracle_test_scope::example("udp")).args(&addresses).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         processes.0.push(process);
         let sender = sender.clone();

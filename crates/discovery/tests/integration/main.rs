@@ -1,7 +1,7 @@
 //! Runs the example, which checks its own results.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
-use std::{env, process::Command};
+use std::process::Command;
 
 /// Returns a command that runs a program for at most a minute, in a network of its own, which only has a loopback
 /// interface.
@@ -21,9 +21,7 @@ fn three_nodes_find_each_other() {
     if let Some(missing) = missing {
         return coracle_test_scope::skip("namespaces", &missing);
     }
-    let test = env::current_exe().unwrap();
-    let example = test.ancestors().nth(2).unwrap().join("examples/three_nodes");
-    assert!(example.exists(), "{} is not built: run `cargo build -p coracle-discovery --examples`", example.display());
+    let example = coracle_test_scope::example("three_nodes");
     let output = isolated(example.to_str().unwrap()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }

@@ -9,15 +9,7 @@ use std::process::Command;
 
 #[test]
 fn example_with_websocket_servers_succeeds() {
-    // `cargo test` has built the example next to this test.
-    let test = std::env::current_exe().unwrap();
-    let example = test
-        .ancestors()
-        .nth(2)
-        .unwrap()
-        .join("examples/websocket_servers")
-        .with_extension(std::env::consts::EXE_EXTENSION);
-    assert!(example.exists(), "{} is not built: run `cargo build -p coracle-presence --examples`", example.display());
+    let example = coracle_test_scope::example("websocket_servers");
     let output = Command::new(example).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && text.contains(":8003 has died with 1 connections"), "{output:?}");

@@ -5,10 +5,7 @@
 
 use std::{io, num::NonZeroU32};
 
-use aws_lc_rs::{
-    digest, pbkdf2,
-    rand::{SecureRandom, SystemRandom},
-};
+use aws_lc_rs::{digest, pbkdf2};
 use coracle::storage::internal::simulator::limit;
 
 const PASSWORD: &str = "pbkdf2-sha512";
@@ -71,10 +68,9 @@ pub(crate) fn hash_token(token: &str) -> String {
 
 pub(super) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    match SystemRandom::new().fill(&mut bytes) {
-        Ok(()) => Ok(bytes),
-        Err(_) => Err(io::Error::other("the system's random number generator failed")),
-    }
+    // Not from `aws-lc-rs`, which mixes in entropy that the simulator cannot replay.
+    getrandom::fill(&mut bytes)?;
+    Ok(bytes)
 }
 
 #[cfg(test)]
