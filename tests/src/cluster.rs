@@ -10,7 +10,7 @@ use std::{
 
 use coracle::{
     client::{Client, ClientOptions, NodeView, pb},
-    level::{Error, HandleOptions, Level, handle::Committed, store::Kv, wire::Txn},
+    level::{Error, HandleOptions, Level, handle::Committed, store::KvExt, wire::Txn},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -261,7 +261,7 @@ impl Cluster {
     /// Commits a transaction without a session and without a process, and waits for the result.
     ///
     /// # Errors
-    /// Returns the errors of [`Kv::commit`].
+    /// Returns the errors of [`KvExt::commit`].
     pub fn commit(&self, txn: Txn, deadline: Duration) -> Result<Committed, Error> {
         let endpoints: Vec<String> = self.nodes.iter().map(Node::endpoint).collect();
         block_on(async move {

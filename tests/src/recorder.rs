@@ -14,7 +14,7 @@ use coracle::{
     client::Client,
     level::{
         Error, ReadAt,
-        store::Kv,
+        store::KvExt,
         wire::{Op, Txn},
     },
 };

@@ -7,7 +7,7 @@ use coracle::{
     client::Client,
     level::{
         ReadAt,
-        store::{Kv, ScanSpec},
+        store::{Kv, KvExt, ScanSpec},
     },
 };
 
@@ -19,7 +19,7 @@ pub type State = BTreeMap<Bytes, Bytes>;
 /// Reads the applied state of one node, page by page. The result is only consistent while there are no writes.
 ///
 /// # Errors
-/// Returns the errors of [`Kv::page`].
+/// Returns the errors of [`KvExt::page`].
 pub async fn read_node(client: &dyn Kv) -> Result<State, coracle::level::Error> {
     let mut state = State::new();
     let mut from = Bound::Unbounded;

@@ -30,7 +30,8 @@ const SMALL_READ_KEYS: usize = 256;
 /// Maximum encoded size of an increment's result.
 const INTEGER_BYTES_MAX: usize = 13;
 
-impl store::Backend for Client {
+#[async_trait::async_trait]
+impl store::Kv for Client {
     async fn call(&self, call: Call) -> Result<Answer> {
         match call {
             Call::Release(revision) => self.release_snapshot(revision).await,

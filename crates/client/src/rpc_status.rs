@@ -1,6 +1,6 @@
 //! Standard gRPC error details: a `google.rpc.Status` with Coracle's error as one of its details.
 //!
-//! Libraries for other languages reject details of any other form. Version 0.1.0 used the error itself.
+//! Libraries for other languages reject details of any other form.
 
 use bytes::Bytes;
 use prost::Message;

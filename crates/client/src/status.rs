@@ -42,7 +42,8 @@ pub fn code(error: &Error) -> &'static str {
     }
 }
 
-/// Converts an error to a status whose details are a bare [`pb::Error`], as in version 0.1.0. See also [`to_standard`].
+/// Converts an error to a status whose details are a bare [`pb::Error`]. Nodes send it in the [standard
+/// form](to_standard).
 pub fn from_error(error: &Error) -> Status {
     with_code(grpc_code(error), error)
 }
@@ -61,7 +62,7 @@ pub(crate) fn from_wire_with_code(code: Code, error: &pb::Error) -> Status {
 /// Converts a status to standard error details: a `google.rpc.Status` that wraps the [`pb::Error`].
 /// Returns `None` if the status does not carry a Coracle error.
 ///
-/// Most gRPC libraries require this form, but `coracle-client` 0.1.0 can only read the bare one.
+/// Most gRPC libraries require this form.
 pub fn to_standard(status: &Status) -> Option<Status> {
     let error = rpc_status::decode(status.details()).filter(|error| !error.code.is_empty())?;
     let details = rpc_status::encode(status, error.encode_to_vec().into());

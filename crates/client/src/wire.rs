@@ -3,7 +3,6 @@
 //! Either side may be newer than the other, so an unknown or empty oneof is an error, never a default.
 
 mod call;
-pub(crate) mod compat;
 mod history;
 #[cfg(test)]
 mod tests;
@@ -17,17 +16,6 @@ use coracle_kv::{
 };
 
 pub use self::call::{request_from_wire, request_to_wire, response_from_wire, response_to_wire};
-#[doc(hidden)]
-#[deprecated(
-    since = "0.1.2",
-    note = "use the `request_*` and `response_*` functions with the `KeyValueStore` service"
-)]
-pub use self::compat::{
-    answer_len, answer_to_wire, call_from_wire, commit_from_wire, commit_to_wire, committed_from_wire,
-    committed_to_wire, found_from_wire, found_to_wire, lookup_from_wire, lookup_to_wire, page_from_wire, page_to_wire,
-    scan_from_wire, scan_to_wire, store_answer_to_wire, store_call_from_wire, update_from_wire, update_to_wire,
-    updated_from_wire, updated_to_wire,
-};
 pub use crate::codec::decode;
 use crate::pb::{self, Consistency, change::Change as PbChange};
 

@@ -13,7 +13,7 @@ use coracle_level::{
     wire::{CommandReply, decode_reply, encode_comparison_start},
 };
 use coracle_node::{
-    NodeEvent, WeakNode,
+    NodeEvent, WeakGroup,
     internal::{hash_details, set_hash_details},
 };
 use futures_util::future::{join_all, try_join};
@@ -42,7 +42,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 const DETAILS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Drives a node's part in replica comparisons until the node stops or is suspended.
-pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
+pub(crate) async fn run(node: WeakGroup, feed: ComparisonFeed, options: ComparerOptions) {
     let started = Instant::now();
     let mut changes = feed.subscribe();
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
@@ -53,7 +53,7 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
     loop {
         changes.mark_unchanged();
-        let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
+        let Some(node) = node.upgrade().filter(coracle_node::Group::is_running) else { return };
         if let Some(mut comparison) = feed.latest().filter(|latest| Some(latest.revision) != logged) {
             logged = Some(comparison.revision);
             Box::pin(name_reordered_fields(&node, &mut comparison)).await;
@@ -119,7 +119,7 @@ async fn hash_piece(feed: ComparisonFeed, pace: Pace) {
 }
 
 /// Asks the members in which fields their order differs, if that is all that a comparison has found.
-pub async fn name_reordered_fields(node: &coracle_node::Node, comparison: &mut Comparison) {
+pub async fn name_reordered_fields(node: &coracle_node::Group, comparison: &mut Comparison) {
     if comparison.verdict != Verdict::Inconclusive || !comparison.differs_in_order() {
         return;
     }
@@ -130,7 +130,7 @@ pub async fn name_reordered_fields(node: &coracle_node::Node, comparison: &mut C
 }
 
 /// Logs a verdict. A difference in order is normal for many state machines, so periodic comparisons warn only once.
-fn log(node: &coracle_node::Node, comparison: &Comparison, has_warned: &mut bool) {
+fn log(node: &coracle_node::Group, comparison: &Comparison, has_warned: &mut bool) {
     let revision = comparison.revision.0;
     let verdict = comparison.verdict.name();
     let suspects: Vec<String> = comparison.suspects.iter().map(|id| NodeId(*id).to_string()).collect();
@@ -175,7 +175,7 @@ impl Node {
     /// continue in the meantime.
     ///
     /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says
-    /// otherwise. A typed replica is [suspended](coracle_node::Node::suspension) instead; see [`Verdict::Diverged`]
+    /// otherwise. A typed replica is [suspended](coracle_node::Group::suspension) instead; see [`Verdict::Diverged`]
     /// and [`Verdict::Inconclusive`]. With a [key-value store](crate::Builder::key_value_store) beside it, both are
     /// compared, and the worse verdict counts.
     ///
@@ -195,7 +195,7 @@ impl Node {
             // A verdict is published before the suspension that it causes.
             let suspension = self.suspension();
             if let Some(mut comparison) = feed.latest().filter(|latest| latest.revision >= revision) {
-                name_reordered_fields(self, &mut comparison).await;
+                name_reordered_fields(self.group(), &mut comparison).await;
                 return Ok(comparison);
             }
             if let Some(reason) = suspension {
@@ -239,7 +239,7 @@ impl Node {
         let format = self.comparison_feed()?.format();
         self.require_leader().await?;
         let started = Instant::now();
-        while self.format() < format {
+        while self.group().format() < format {
             if started.elapsed() >= SWITCH_TIMEOUT {
                 return Err(Error::Unsupported(format!("comparing replicas needs cluster format {format}")));
             }
@@ -247,7 +247,7 @@ impl Node {
         }
         let failed = |why: &dyn std::fmt::Display| Error::Unavailable(format!("cannot start the comparison: {why}"));
         let proposed =
-            timeout(PROPOSAL_TIMEOUT, self.propose_unchecked(encode_comparison_start(trusts_majority))).await;
+            timeout(PROPOSAL_TIMEOUT, self.group().propose_unchecked(encode_comparison_start(trusts_majority))).await;
         let reply = proposed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         match decode_reply(&reply.data)? {
             CommandReply::Committed(committed) => Ok(committed.revision),

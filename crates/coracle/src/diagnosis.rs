@@ -31,7 +31,7 @@ impl Node {
     /// # }
     /// ```
     pub async fn diagnose(&self) -> Diagnosis {
-        let check = async |group: &Node| join(group.main().diagnose(), group.check_archive()).await.0;
+        let check = async |group: &Node| join(group.group().diagnose(), group.check_archive()).await.0;
         let store = OptionFuture::from(self.running_store().map(check));
         self.complete(join(check(self), store).await.0)
     }
@@ -39,7 +39,7 @@ impl Node {
     /// Returns the node's current problems at once, using the checks of the latest [`Node::diagnose`] call. Without
     /// a call in the last 30 s, it misses failing reads and most faults of other members.
     pub fn last_diagnosis(&self) -> Diagnosis {
-        self.complete(self.main().last_diagnosis())
+        self.complete(self.group().last_diagnosis())
     }
 
     fn complete(&self, mut diagnosis: Diagnosis) -> Diagnosis {

@@ -113,7 +113,7 @@ impl Groups {
     /// Deletes this process's replica of a group from which it has been removed, and reclaims its space. A running
     /// replica is shut down first.
     ///
-    /// Remove the process with [`leave`](coracle_node::Node::leave) beforehand. This call waits for a removal that is
+    /// Remove the process with [`leave`](coracle_node::Group::leave) beforehand. This call waits for a removal that is
     /// in progress, and asks the other members if the replica has missed it. A tombstone remains, so the group can only
     /// start here again with [`join`](GroupBuilder::join) or [`standby`](GroupBuilder::standby). Deleting a replica
     /// twice is not an error.
@@ -200,7 +200,7 @@ impl GroupsBuilder {
     ///
     /// The process transfers leaderships to members whose processes lead clearly fewer groups. It respects
     /// [leader priorities](GroupBuilder::leader_priority), but may undo a manual
-    /// [transfer](coracle_node::Node::transfer).
+    /// [transfer](coracle_node::Group::transfer).
     pub fn balance_leaders(mut self, is_on: bool) -> GroupsBuilder {
         self.balances_leaders = is_on;
         self

@@ -41,16 +41,16 @@
 //! |---|---|
 //! | Configure and start a node | [`Builder`] |
 //! | Read, write, scan and watch keys, with transactions, TTLs and leases | [`Node::db`] and the [`level`] module |
-//! | Check a node's state, or follow its events | [`status`](coracle_node::Node::status), [`observe`](coracle_node::Node::observe) and [`Node::metrics`] |
-//! | Add and remove members | [`Builder::join`], [`join`](coracle_node::Node::join) and [`leave`](coracle_node::Node::leave) |
+//! | Check a node's state, or follow its events | [`status`](Node::status), [`observe`](Node::observe) and [`Node::metrics`] |
+//! | Add and remove members | [`Builder::join`], [`join`](Node::join) and [`leave`](Node::leave) |
 //! | Replicate your own state machine | The [`typed`] module, or the raw [`StateMachine`](coracle_storage::StateMachine) trait |
-//! | Use keys, locks and users beside it, and act only on the leader | [`Builder::key_value_store`] and [`while_leader`](coracle_node::Node::while_leader) |
+//! | Use keys, locks and users beside it, and act only on the leader | [`Builder::key_value_store`] and [`while_leader`](Node::while_leader) |
 //! | Test your application under crashes and partitions | The `testing` module |
 //! | Run many Raft groups in one process | [`Groups`] |
 //! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::custom_transport`] |
 //! | Back up, restore, or recover from quorum loss | [`Node::backup`] and [`Recovery`] |
 //! | Back up continuously, and restore to any second | [`Builder::archive`] |
-//! | Stream committed commands to another system | [`subscribe`](coracle_node::Node::subscribe) |
+//! | Stream committed commands to another system | [`subscribe`](Node::subscribe) |
 //!
 //! # Serving clients
 //!
@@ -82,10 +82,10 @@ mod archive;
 mod builder;
 mod combined;
 mod compare;
-mod compat;
 mod diagnosis;
 mod ephemeral;
 mod error;
+mod group_calls;
 mod groups;
 mod incomplete_restore;
 mod local_kv;
@@ -126,7 +126,6 @@ pub mod typed;
 
 pub use archive::ArchiveStatus;
 pub use builder::Builder;
-pub use compat::*;
 pub use error::BuildError;
 pub use groups::{GroupBuilder, Groups, GroupsBuilder};
 pub use incomplete_restore::incomplete_restore;
@@ -151,10 +150,10 @@ pub use coracle_client as client;
 pub use coracle_core as core;
 pub use coracle_level as level;
 pub use coracle_node::{
-    AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
-    JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError, NodeEvent,
-    NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, Ping, PromotionError,
-    RemovalError, StartError, StopReason, TransferError, UpgradeStatus,
+    AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, Group, GroupOptions,
+    JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MembershipError, MessageSummary,
+    MetadataError, NodeEvent, NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics,
+    Ping, StartError, StopReason, TransferError, UpgradeStatus,
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
 pub use coracle_node::{DeleteError, FencingToken, GroupState};
@@ -208,3 +207,7 @@ struct AdaptersGuide;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/groups.md")]
 struct GroupsGuide;
+
+#[cfg(all(doctest, feature = "metrics"))]
+#[doc = include_str!("../../../docs/guides/observing.md")]
+struct ObservingGuide;

@@ -20,12 +20,12 @@ use coracle_level::{
     machine::{BackupFeed, ChangeFeed, UserFeed},
     procedure::{Leadership, LocalReplica, ProcedureFeed, StateReader},
     store::{
-        Answer, Backend, Call, ChangeStream, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
+        Answer, Call, ChangeStream, Kv, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
         ended_watch,
     },
     wire::{Decode, EncodedCall, Query, encode_call, encode_ordered, encode_query_of},
 };
-use coracle_node::{Node, Reply};
+use coracle_node::{Group, Reply};
 use coracle_replica::{Consistency, RequestError};
 use coracle_storage::SnapshotSource;
 use futures_util::FutureExt;
@@ -58,7 +58,7 @@ const ANSWERS_MAX: usize = 8;
 /// leader.
 #[derive(Clone)]
 pub struct LocalKv {
-    pub(crate) node: Node,
+    pub(crate) node: Group,
     /// Time of the first operation that needed a newer cluster format.
     awaited_since: Arc<OnceLock<Instant>>,
     limits: Limits,
@@ -84,7 +84,7 @@ type Response = std::result::Result<Reply, RequestError>;
 impl LocalKv {
     /// Creates a store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::machine::LevelMachine).
     /// Must be called within a tokio runtime.
-    pub fn new(node: Node, limits: Limits, session_limits: SessionLimits) -> LocalKv {
+    pub fn new(node: Group, limits: Limits, session_limits: SessionLimits) -> LocalKv {
         let pinned = Arc::new(PinnedRevisions::new(node.clone()));
         let has_updates = Arc::default();
         let changes = None;
@@ -339,7 +339,8 @@ impl LocalKv {
     }
 }
 
-impl Backend for LocalKv {
+#[async_trait::async_trait]
+impl Kv for LocalKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         if let Some(hold) = call.hold() {
             return self.hold(call, hold).await;

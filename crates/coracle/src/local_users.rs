@@ -8,7 +8,7 @@ use coracle_level::{
     Error, ReadAt, Result,
     auth::{UserCommand, UserId, UserTable, Users},
     machine::UserFeed,
-    store::Kv,
+    store::{Kv, KvExt},
     wire::{decode_administered, encode_user_command},
 };
 

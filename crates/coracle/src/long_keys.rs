@@ -10,7 +10,7 @@ use coracle_level::{
     store::{Call, WriteRequest},
     wire::Op,
 };
-use coracle_node::Node;
+use coracle_node::Group;
 
 /// First cluster format in which every member stores long keys.
 const FORMAT: u32 = ClusterFormat::V0_1_4.number();
@@ -25,7 +25,7 @@ const SUFFIX_BYTES: usize = 1 + 2 * 8;
 const RENAME_GROWTH_MAX: usize = 256;
 
 /// Checks that a call writes no key whose rows can exceed `bytes_max`, unless the cluster format allows that.
-pub(crate) fn check(call: &Call, bytes_max: usize, node: &Node) -> Result<()> {
+pub(crate) fn check(call: &Call, bytes_max: usize, node: &Group) -> Result<()> {
     if node.format() >= FORMAT {
         return Ok(());
     }

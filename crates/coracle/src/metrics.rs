@@ -55,7 +55,7 @@ impl Metric {
 
 impl Metrics {
     fn label_group(&mut self, node: &Node) {
-        let group = node.main().status().group.to_string();
+        let group = node.group().status().group.to_string();
         let add = |labels: &mut Labels| labels.push(("group", group.clone()));
         for metric in &mut self.0 {
             match &mut metric.samples {
@@ -85,7 +85,7 @@ impl Node {
     /// store](crate::Builder::key_value_store) beside a typed state machine.
     pub fn metrics(&self) -> Metrics {
         let mut metrics = self.group_metrics();
-        if self.parts.combined.is_some() || OtherGroups::of(self).is_some() {
+        if self.parts.combined.is_some() || OtherGroups::of(self.group()).is_some() {
             metrics.label_group(self);
         }
         if let Some(store) = self.running_store() {
@@ -97,7 +97,7 @@ impl Node {
     }
 
     fn group_metrics(&self) -> Metrics {
-        let status = self.main().status();
+        let status = self.group().status();
         let measured = self.measurements();
         let peers = self.peers();
         let mut metrics = vec![info(&status), members(&status), certificate(self.certificate_expiry())];
@@ -108,7 +108,7 @@ impl Node {
         metrics.extend(self.comparison_metrics());
         metrics.extend(self.archive_metric());
         metrics.extend(self.typed_link().map(|_| {
-            let is_held = self.is_snapshot_refused() || self.suspension().is_some();
+            let is_held = self.group().is_snapshot_refused() || self.suspension().is_some();
             let help = "Whether a typed state machine keeps the log from being compacted, to avoid losing data.";
             Metric::gauge("coracle_compaction_blocked", help, f64::from(u8::from(is_held)))
         }));

@@ -2,7 +2,7 @@
 
 use coracle_level::{
     Error, Result,
-    store::{Answer, Backend, Call, ChangeStream, WatchSpec, ended_watch},
+    store::{Answer, Call, ChangeStream, Kv, WatchSpec, ended_watch},
 };
 
 /// Rejects every call, so that key-value commands never reach a custom state machine.
@@ -15,7 +15,8 @@ fn unsupported() -> Error {
     )
 }
 
-impl Backend for NoKv {
+#[async_trait::async_trait]
+impl Kv for NoKv {
     async fn call(&self, _: Call) -> Result<Answer> {
         Err(unsupported())
     }

@@ -2,7 +2,6 @@
 
 use std::{
     fmt,
-    ops::Deref,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -27,8 +26,7 @@ use crate::{
     typed::{Protocol, TypedClient, TypedError, TypedHandle},
 };
 
-/// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`] for status, events and
-/// cluster administration.
+/// A running node, with a replicated key-value store or a custom state machine.
 ///
 /// Cloning is cheap. The node shuts down when its last clone and its last [`db`](Node::db) handle are dropped.
 #[derive(Clone)]
@@ -38,7 +36,7 @@ pub struct Node {
 
 /// State that all clones of a [`Node`] share.
 pub(crate) struct NodeParts {
-    node: coracle_node::Node,
+    node: coracle_node::Group,
     kv: Arc<dyn Kv>,
     /// The same store as `kv`, unless the node has a custom state machine.
     pub(crate) local: Option<Arc<LocalKv>>,
@@ -99,7 +97,7 @@ impl Node {
     }
 
     pub(crate) fn new(
-        node: coracle_node::Node,
+        node: coracle_node::Group,
         changes: MachineChanges,
         options: KvOptions,
         space: Arc<Space>,
@@ -151,8 +149,9 @@ impl Node {
         Node { parts: Arc::new(parts) }
     }
 
-    /// Returns the node's own group, without the methods that also cover a key-value store beside it.
-    pub(crate) fn main(&self) -> &coracle_node::Node {
+    /// Returns the node's own Raft group, for low-level calls. Its methods ignore a
+    /// [key-value store](Builder::key_value_store) beside a typed state machine.
+    pub fn group(&self) -> &coracle_node::Group {
         &self.parts.node
     }
 
@@ -207,16 +206,8 @@ impl Node {
     }
 }
 
-impl Deref for Node {
-    type Target = coracle_node::Node;
-
-    fn deref(&self) -> &coracle_node::Node {
-        &self.parts.node
-    }
-}
-
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.parts.node.fmt(f)
+        f.debug_tuple("Node").field(self.group()).finish()
     }
 }

@@ -12,7 +12,7 @@ use coracle_level::{
     internal::HoldDeadlines,
     wire::{Query, encode_query_of},
 };
-use coracle_node::{Node, Reply};
+use coracle_node::{Group, Reply};
 use coracle_replica::{Consistency, RequestError};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinHandle};
@@ -35,7 +35,7 @@ struct Shared {
 }
 
 impl PinnedRevisions {
-    pub(crate) fn new(node: Node) -> PinnedRevisions {
+    pub(crate) fn new(node: Group) -> PinnedRevisions {
         let shared = Arc::new(Shared::default());
         let expiry = node.runtime().clone().spawn(release_expired(shared.clone(), node));
         PinnedRevisions { shared, expiry }
@@ -75,7 +75,7 @@ fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-async fn release_expired(shared: Arc<Shared>, node: Node) {
+async fn release_expired(shared: Arc<Shared>, node: Group) {
     loop {
         let next = shared.deadlines.lock().next();
         let expired = async {
@@ -100,7 +100,7 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
 
 /// Releases a revision in the state machine. Retries while the node is busy, because the revision would otherwise stay
 /// pinned.
-pub(crate) async fn release(node: &Node, holder: UserId, revision: Revision) -> Result<Reply, RequestError> {
+pub(crate) async fn release(node: &Group, holder: UserId, revision: Revision) -> Result<Reply, RequestError> {
     loop {
         let released = node.query(encode_query_of(holder, &Query::Release(revision)), Consistency::Stale).await;
         if !matches!(released, Err(RequestError::Rejected(RejectReason::Busy))) {

@@ -78,7 +78,7 @@ impl PreparedNode {
         } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
         let Machine { machine, changes, .. } = machine.on_node(id);
-        let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;
+        let node = coracle_node::Group::start_on(&runtime, options, start, store, transport, machine).await?;
         if let (true, Some(url)) = (is_alone, new_store) {
             tracing::warn!(
                 "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"

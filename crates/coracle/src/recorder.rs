@@ -62,7 +62,7 @@ impl Node {
     /// ```
     pub async fn record_metrics(self, interval: Duration) {
         let group = self.status().group;
-        if OtherGroups::of(&self).is_some() && !admit(&mut GROUPS.lock(), group) {
+        if OtherGroups::of(self.group()).is_some() && !admit(&mut GROUPS.lock(), group) {
             tracing::warn!(%group, "not exporting metrics: {GROUPS_MAX} groups are exported already");
             self.stopped().await;
             return;

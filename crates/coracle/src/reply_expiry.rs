@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_level::internal::ReplyExpiry;
-use coracle_node::{Consistency, Node, RequestError, WeakNode};
+use coracle_node::{Consistency, Group, RequestError, WeakGroup};
 use tokio::time::{sleep, timeout};
 
 /// A reply lasts for at least one interval, and at most two.
@@ -20,8 +20,8 @@ const JITTER_SECS: u64 = 8 * 60;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the node has stopped. Every member takes part, so that elections and restarts do not postpone the expiry.
-pub(crate) async fn run(node: WeakNode) {
-    while let Some(applied) = node.upgrade().filter(Node::is_running).map(|node| node.raft_status().applied_index) {
+pub(crate) async fn run(node: WeakGroup) {
+    while let Some(applied) = node.upgrade().filter(Group::is_running).map(|node| node.raft_status().applied_index) {
         sleep(INTERVAL_MIN + Duration::from_secs(RandomState::new().hash_one(()) % JITTER_SECS)).await;
         if let Some(node) = node.upgrade().filter(|node| node.format() >= ReplyExpiry::FORMAT.number()) {
             // After a failure, another member or the next round drops the replies.
@@ -30,7 +30,7 @@ pub(crate) async fn run(node: WeakNode) {
     }
 }
 
-async fn expire(node: &Node, expiry: ReplyExpiry) -> Result<(), RequestError> {
+async fn expire(node: &Group, expiry: ReplyExpiry) -> Result<(), RequestError> {
     if node.query(expiry.encode(), Consistency::Stale).await?.data == ReplyExpiry::response(true) {
         node.propose_unchecked(expiry.encode()).await?;
     }

@@ -115,10 +115,10 @@ macro_rules! process_setters {
 
         /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can roll back
         /// to the previous Coracle release with its data and backups. Pass the number that
-        /// [`Node::format`](coracle_node::Node::format) returns before the upgrade, which is 15 for version 0.1.3.
+        /// [`Node::format`](crate::Node::format) returns before the upgrade, which is 15 for version 0.1.3.
         ///
         /// Set it on every node. The upgrade becomes final once no member has a hold; until then,
-        /// [`Node::upgrade_status`](coracle_node::Node::upgrade_status) lists the features that wait for it. A hold
+        /// [`Node::upgrade_status`](crate::Node::upgrade_status) lists the features that wait for it. A hold
         /// never keeps a node from starting or joining, and cannot undo a switch. Default: none.
         ///
         /// ```
@@ -261,7 +261,7 @@ macro_rules! group_setters {
             self
         }
 
-        /// Makes a new node wait until a leader adds it with [`Node::join`](coracle_node::Node::join).
+        /// Makes a new node wait until a leader adds it with [`Node::join`](crate::Node::join).
         pub fn standby(mut self) -> Self {
             self.group.bootstrap = Ok($crate::BootstrapMode::Standby);
             self
@@ -275,7 +275,7 @@ macro_rules! group_setters {
         }
 
         /// Replicates your own state machine instead of the key-value store. Access it with
-        /// [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`]
+        /// [`Node::propose`](crate::Node::propose) and [`Node::query`](crate::Node::query); [`Node::db`]
         /// is not available, unless you enable [`Builder::key_value_store`](crate::Builder::key_value_store).
         ///
         /// The node starts only once the state machine has applied the committed log, and fails with
@@ -325,14 +325,14 @@ macro_rules! group_setters {
         }
 
         /// Sets this node's leader priority. A leader hands over to the healthy voter with the highest priority above
-        /// its own. Change it later with [`Node::set_leader_priority`](coracle_node::Node::set_leader_priority).
+        /// its own. Change it later with [`Node::set_leader_priority`](crate::Node::set_leader_priority).
         /// Default: 0.
         pub fn leader_priority(mut self, priority: u8) -> Self {
             self.group.start.leader_priority = priority;
             self
         }
 
-        /// Sets the timeout for [`Node::propose`](coracle_node::Node::propose) and for each [`Node::db`] operation,
+        /// Sets the timeout for [`Node::propose`](crate::Node::propose) and for each [`Node::db`] operation,
         /// including its retries. A command that times out may or may not take effect. Default: 10 s for `db`
         /// operations, and none for `propose`.
         pub fn command_timeout(mut self, timeout: std::time::Duration) -> Self {
@@ -348,7 +348,7 @@ macro_rules! group_setters {
         }
 
         /// Sets up to 1 KiB of metadata that all members can read, such as the node's rack. Change it later with
-        /// [`Node::set_metadata`](coracle_node::Node::set_metadata). By default, the node keeps its current metadata.
+        /// [`Node::set_metadata`](crate::Node::set_metadata). By default, the node keeps its current metadata.
         pub fn metadata(mut self, metadata: impl Into<bytes::Bytes>) -> Self {
             self.group.start.metadata = Some(metadata.into());
             self
@@ -400,7 +400,7 @@ macro_rules! group_setters {
         }
 
         /// Subscribes to the node's events, including those emitted during startup. To subscribe later, use
-        /// [`Node::observe`](coracle_node::Node::observe).
+        /// [`Node::observe`](crate::Node::observe).
         pub fn observe(&self, detail: $crate::Detail) -> $crate::Observer {
             self.group.start.observers.observe(detail, self.options.events_max)
         }

@@ -9,8 +9,8 @@ use std::{
 };
 
 use coracle_core::ClusterFormat;
-use coracle_level::{UserId, history::HistoryCommand, store::WriteRequest, wire::encode_update_of};
-use coracle_node::WeakNode;
+use coracle_level::{auth::UserId, history::HistoryCommand, store::WriteRequest, wire::encode_update_of};
+use coracle_node::WeakGroup;
 use coracle_storage::internal::{DiskPolicy, simulator::limit};
 use tokio::{
     sync::watch,
@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the node is gone. `room` changes only while the node leads a group whose majority is short of space.
-pub(crate) async fn run(node: WeakNode, mut room: watch::Receiver<u64>, space: Arc<Space>, bytes: Arc<AtomicU64>) {
+pub(crate) async fn run(node: WeakGroup, mut room: watch::Receiver<u64>, space: Arc<Space>, bytes: Arc<AtomicU64>) {
     let mut not_before = Instant::now();
     while room.changed().await.is_ok() {
         let room_bytes = *room.borrow();

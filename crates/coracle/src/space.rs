@@ -13,7 +13,7 @@ use coracle_level::{
     Error, ReadAt, Result,
     internal::SizeFeed,
     machine::DataSize,
-    store::Kv,
+    store::KvExt,
     wire::{decode_administered, encode_quota, may_grow, uses_margin},
 };
 use coracle_node::{DiskReserve, RequestError, StartOptions};
@@ -241,7 +241,7 @@ impl Node {
         let space = &self.key_value_node().parts.space;
         let DiskUsage { free_bytes, reserve_bytes, state_bytes, .. } =
             space.usage().filter(|it| space.size.is_some() && it.state_bytes > 0)?;
-        let status = self.raft_status();
+        let status = self.group().raft_status();
         let others = status.membership.voters().filter(|id| *id != status.id).count();
         let may_give_up =
             status.membership.has_majority_without(status.id) && self.parts.space.volume.groups.lock().len() == 1;
@@ -292,7 +292,7 @@ impl Node {
         let before_bytes = blocking(move || Ok(space.directory_bytes())).await?;
         // The log may be impossible to compact, for example without space for a snapshot. The data can shrink anyway.
         for group in [self].into_iter().chain(self.running_store()) {
-            if let Err(RequestError::Rejected(RejectReason::Stopped)) = group.shrink_log().await {
+            if let Err(RequestError::Rejected(RejectReason::Stopped)) = group.group().shrink_log().await {
                 return Err(Error::Closed);
             }
         }

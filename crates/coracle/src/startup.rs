@@ -49,16 +49,16 @@ impl Node {
 
     async fn replay_log(&self, waits: &LeaderWaits) -> Result<(), BuildError> {
         // A cluster that has just been bootstrapped has nothing to replay.
-        if self.raft_status().last_index == Index(1) && !self.lacks_initial_state() {
+        if self.group().raft_status().last_index == Index(1) && !self.lacks_initial_state() {
             return Ok(());
         }
         self.replay_committed().await?;
         // The stored commit index lags, so only a leader can tell whether the last entries are committed.
-        let limit = self.election_timeout_max().saturating_mul(LEADER_TIMEOUTS);
+        let limit = self.group().election_timeout_max().saturating_mul(LEADER_TIMEOUTS);
         let catch_up = async {
             if self.wait_for_leader(limit).await.is_some() {
                 // A lost quorum does not prevent the start.
-                let _ = self.catch_up().await;
+                let _ = self.group().catch_up().await;
             }
         };
         waits.run(limit, catch_up).await;
@@ -71,9 +71,9 @@ impl Node {
         // task takes the snapshot once it has caught up.
         let is_declaration = |data: &[u8]| matches!(Command::decode(data), Some(Command::Declare(_)));
         if self.lacks_initial_state()
-            && self.raft_status().applied_index > Index::ZERO
-            && !self.has_unapplied(is_declaration).await
-            && let Err(error) = self.snapshot_for_new_members().await
+            && self.group().raft_status().applied_index > Index::ZERO
+            && !self.group().has_unapplied(is_declaration).await
+            && let Err(error) = self.group().snapshot_for_new_members().await
         {
             tracing::error!(%error, "the initial state is not stored yet; do not change it");
         }
@@ -83,7 +83,8 @@ impl Node {
     fn lacks_initial_state(&self) -> bool {
         self.typed_link().is_some_and(|link| {
             let initial = link.initial();
-            (!initial.is_unused() || link.is_initial_oversized()) && initial.is_at_risk(self.raft_status().base_index)
+            (!initial.is_unused() || link.is_initial_oversized())
+                && initial.is_at_risk(self.group().raft_status().base_index)
         })
     }
 
@@ -95,13 +96,13 @@ impl Node {
 
     /// Waits for the entries that are known to be committed, unless applying them depends on peers.
     async fn replay_committed(&self) -> Result<(), BuildError> {
-        let committed = self.raft_status().commit_index;
+        let committed = self.group().raft_status().commit_index;
         loop {
             // A failure is known before the node has stopped.
-            if !self.is_running() || self.application_failure().is_some() {
+            if !self.is_running() || self.group().application_failure().is_some() {
                 return Err(BuildError::Stopped(self.stopped().await));
             }
-            let status = self.raft_status();
+            let status = self.group().raft_status();
             // This follows the status, in which a suspended state counts as behind.
             if let Some(reason) = self.suspension() {
                 self.shutdown().await;

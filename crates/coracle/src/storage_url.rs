@@ -41,27 +41,13 @@ pub enum StorageUrl {
 
 /// The key-value engine for `file:` storage: [`Disk`](StateEngine::Disk), the default, or
 /// [`Memory`](StateEngine::Memory), as in `file:./directory?state=memory`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StateEngine {
-    // This name stays the variant, because a constant cannot be imported with `use StateEngine::Sled`.
-    #[doc(hidden)]
-    #[deprecated(since = "0.1.2", note = "renamed to `StateEngine::Disk`")]
-    Sled,
+    /// In a redb database next to the log, so the data can be larger than memory.
+    #[default]
+    Disk,
     /// In memory. The data is rebuilt from the snapshot and the log at every start.
     Memory,
-}
-
-impl StateEngine {
-    /// In a redb database next to the log, so the data can be larger than memory. Use it like a variant, in patterns
-    /// too.
-    #[expect(non_upper_case_globals, deprecated, reason = "this is the current name of the variant")]
-    pub const Disk: StateEngine = StateEngine::Sled;
-}
-
-impl Default for StateEngine {
-    fn default() -> StateEngine {
-        StateEngine::Disk
-    }
 }
 
 /// Error from parsing a storage URL.

@@ -38,7 +38,6 @@ extern crate alloc;
 extern crate std;
 
 mod bugs;
-mod compat;
 mod config;
 mod entry;
 mod format;
@@ -57,7 +56,6 @@ mod types;
 
 #[doc(hidden)]
 pub use bugs::Bug;
-pub use compat::*;
 pub use config::{Config, ConfigError};
 pub use entry::{DecodeError, Entry, EntryBatch, EntryKind, decode_runs, encode_runs, encoded_len, salvage_run};
 pub use format::{ClusterFormat, FORMAT_MAX, HIBERNATION_FORMAT};

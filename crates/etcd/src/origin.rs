@@ -9,7 +9,7 @@ use coracle_kv::{
     HandleOptions, KeyRange, ReadAt, Revision,
     history::{HistoryStatus, RangePage, RangeQuery},
     internal::retry,
-    store::{Kv, ReadRequest, ReadResponse},
+    store::{Kv, KvExt, ReadRequest, ReadResponse},
 };
 use parking_lot::Mutex;
 

@@ -10,7 +10,7 @@ use coracle_kv::{
     handle::Sessions,
     history::{HistoryCommand, HistoryStatus, Retention},
     internal::retry,
-    store::{Kv, ReadRequest, WriteRequest},
+    store::{Kv, KvExt, ReadRequest, WriteRequest},
 };
 use coracle_listener::{Account, Budget, Purpose, Reservation, cpu};
 use coracle_proto::framing;

@@ -7,7 +7,7 @@ use coracle_kv::{
     handle::Sessions,
     history::{EventPage, EventQuery, Position, RangePage, RangeQuery},
     internal::retry,
-    store::{ChangeStream, Kv, ReadRequest, ReadResponse, WatchSpec, WriteRequest, WriteResponse},
+    store::{ChangeStream, Kv, KvExt, ReadRequest, ReadResponse, WatchSpec, WriteRequest, WriteResponse},
 };
 use coracle_listener::Account;
 

@@ -1,19 +1,14 @@
-//! Messages of the gRPC services `Kv` and `TypedMachine` between clients and nodes, and errors.
+//! Reads, statuses, errors and the messages of the gRPC service `TypedMachine`.
 
 use bytes::Bytes;
 use coracle_client::{
     Refusal, RefusalKind,
-    pb::{self, call::Call as PbCall, typed_call::Request},
+    pb::{self, typed_call::Request},
     status,
     typed::internal::{consistency_from_wire, key_from_wire, outcome_from_wire, outcome_to_wire},
     wire,
 };
-use coracle_level::{
-    Error, ReadAt, Revision, Value, Versioned,
-    handle::Committed,
-    store::{Call, IdempotencyKey, ScanPage, SessionId},
-    wire::{Op, Txn},
-};
+use coracle_level::{Error, ReadAt, Revision, Value, Versioned};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -23,60 +18,20 @@ use crate::source::Source;
 /// encoded again.
 pub(crate) fn messages(data: &[u8]) {
     let mut source = Source::new(data);
-    match source.below(11) {
-        0 => commit(source.rest()),
-        1 => page_request(source.rest()),
-        2 => read_at(source.rest()),
-        3 => round_trip(source.rest(), wire::values_from_wire, wire::values_to_wire),
-        4 => round_trip(source.rest(), wire::page_from_wire, wire::page_to_wire),
-        5 => round_trip(source.rest(), wire::committed_from_wire, wire::committed_to_wire),
-        6 => failure(source.rest()),
-        7 => drop(pb::StatusResponse::decode(source.rest())),
-        8 => call(source.rest()),
-        9 => typed_calls(source.rest()),
+    match source.below(6) {
+        0 => read_at(source.rest()),
+        1 => round_trip(source.rest(), wire::values_from_wire, wire::values_to_wire),
+        2 => failure(source.rest()),
+        3 => drop(pb::StatusResponse::decode(source.rest())),
+        4 => typed_calls(source.rest()),
         _ => typed_response(source.rest()),
     }
-}
-
-fn commit(data: &[u8]) {
-    let Ok(request) = pb::CommitRequest::decode(data) else { return };
-    let Ok((txn, once)) = wire::commit_from_wire(request) else { return };
-    let again = wire::commit_from_wire(wire::commit_to_wire(txn.clone(), once));
-    assert_eq!(again, Ok((txn, once)));
-}
-
-fn page_request(data: &[u8]) {
-    let Ok(request) = pb::PageRequest::decode(data) else { return };
-    let Ok(at) = wire::read_at_from_wire(request.at) else { return };
-    let scan = wire::scan_from_wire(request);
-    let Ok(wire) = wire::scan_to_wire(at, scan.clone()) else { panic!("{at:?} cannot be encoded") };
-    assert_eq!(wire::read_at_from_wire(wire.at), Ok(at));
-    assert_eq!(wire::scan_from_wire(wire), scan);
 }
 
 fn read_at(data: &[u8]) {
     let Ok(request) = pb::GetManyRequest::decode(data) else { return };
     let Ok(at) = wire::read_at_from_wire(request.at) else { return };
     assert_eq!(wire::read_at_to_wire(at).and_then(|it| wire::read_at_from_wire(Some(it))), Ok(at));
-}
-
-/// Checks a call on a stream.
-fn call(data: &[u8]) {
-    let Ok(message) = pb::Call::decode(data) else { return };
-    let Ok(call) = wire::call_from_wire(message.call) else { return };
-    assert_eq!(wire::call_from_wire(Some(call_to_wire(call.clone()))), Ok(call));
-}
-
-fn call_to_wire(call: Call) -> PbCall {
-    match call {
-        Call::Commit { txn, once } => PbCall::Commit(wire::commit_to_wire(txn, once)),
-        Call::GetMany { at, keys } => PbCall::GetMany(pb::GetManyRequest { at: wire::read_at_to_wire(at).ok(), keys }),
-        Call::ContainsMany { at, keys } => {
-            PbCall::ContainsMany(pb::ContainsManyRequest { at: wire::read_at_to_wire(at).ok(), keys })
-        }
-        Call::Page { at, scan } => PbCall::Page(wire::scan_to_wire(at, scan).unwrap_or_default()),
-        other => panic!("the service `Kv` has no such call: {other:?}"),
-    }
 }
 
 fn typed_calls(data: &[u8]) {
@@ -130,40 +85,20 @@ fn round_trip<M: Message + Default, T: Clone + PartialEq + std::fmt::Debug>(
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let key = || Bytes::from_static(b"k\xff");
-    let ops = vec![
-        Op::Put { key: key(), value: Bytes::new() },
-        Op::Delete { key: key() },
-        Op::Increment { key: key(), by: -3 },
-    ];
-    let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
     let at = wire::read_at_to_wire(ReadAt::Revision(Revision(9))).unwrap_or_default();
-    let bound = |exclusive| Some(pb::Bound { key: key(), exclusive });
-    let page = pb::PageRequest { at: Some(at), from: bound(false), to: bound(true), limit: 7, ..Default::default() };
     let value = Value { value: key(), created: Revision(1), modified: Revision(2), version: 3 };
     let values = Versioned { value: vec![None, Some(value)], revision: Revision(4) };
-    let scanned =
-        Versioned { value: ScanPage { entries: vec![(key(), Bytes::new())], more: true }, revision: Revision(5) };
-    let committed = Committed { revision: Revision(6), integers: vec![i64::MIN, 0, i64::MAX] };
     let failures = [
         status::from_error(&Error::LimitExceeded { limit: "key_bytes_max".to_owned(), max: 4, got: 5 }),
         status::from_error(&Error::NotLeader { leader: Some("127.0.0.1:9490".to_owned()) }),
         Refusal::new(RefusalKind::NotMember, "because").to_status(),
     ];
-    let failures = failures.iter().map(|status| [&[6], status.details()].concat());
+    let failures = failures.iter().map(|status| [&[2], status.details()].concat());
     let messages = [
-        of(0, &wire::commit_to_wire(Txn { ops }, Some(once))),
-        of(1, &page),
-        of(2, &pb::GetManyRequest { at: Some(at), keys: vec![key(), Bytes::new()] }),
-        of(3, &wire::values_to_wire(values)),
-        of(4, &wire::page_to_wire(scanned)),
-        of(5, &wire::committed_to_wire(committed)),
+        of(0, &pb::GetManyRequest { at: Some(at), keys: vec![key(), Bytes::new()] }),
+        of(1, &wire::values_to_wire(values)),
     ];
-    let calls = [
-        Call::GetMany { at: ReadAt::Stale, keys: vec![key()] },
-        Call::ContainsMany { at: ReadAt::Lease, keys: vec![key(), Bytes::new()] },
-    ];
-    let calls = calls.map(|call| of(8, &pb::Call { number: 1, call: Some(call_to_wire(call)) }));
-    messages.into_iter().chain(failures).chain(calls).chain(typed_seeds()).collect()
+    messages.into_iter().chain(failures).chain(typed_seeds()).collect()
 }
 
 fn typed_seeds() -> [Vec<u8>; 2] {
@@ -173,7 +108,7 @@ fn typed_seeds() -> [Vec<u8>; 2] {
     let requests = [Request::Propose(propose), Request::Query(query)];
     let calls = requests.map(|request| pb::TypedCall { id: 1, request: Some(request) }).into();
     let response = outcome_to_wire(Ok(Bytes::from_static(b"reply"))).unwrap_or_default();
-    [of(9, &pb::TypedPipelineRequest { calls }), of(10, &response)]
+    [of(4, &pb::TypedPipelineRequest { calls }), of(5, &response)]
 }
 
 /// Returns an input of a target whose first byte selects the type.

@@ -265,7 +265,7 @@ fn machine(write_bytes_max: usize) -> LevelMachine {
 /// Installs a snapshot from a peer. It is either rejected, or results in a usable state.
 pub(crate) fn snapshot(data: &[u8]) {
     install(data);
-    let corrected = coracle_level::fuzzing::with_checksums(data);
+    let corrected = coracle_level::machine::fuzzing::with_checksums(data);
     install(&corrected);
     salvage(data);
     salvage(&corrected);

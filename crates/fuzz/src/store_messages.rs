@@ -1,10 +1,10 @@
-//! Messages for the `KeyValueStore` and `Store` gRPC services: transactions, leases, reads, watches and their results.
+//! Messages for the `KeyValueStore` gRPC service: transactions, leases, reads, watches and their results.
 
 use std::{fmt::Debug, ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_client::{
-    pb::{self, pipeline_call::Request, store_call::Call as PbCall},
+    pb::{self, pipeline_call::Request},
     wire,
 };
 use coracle_level::{
@@ -15,6 +15,7 @@ use coracle_level::{
         Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WatchSpec,
         WriteRequest, WriteResponse,
     },
+    wire::{Op, Txn},
 };
 use prost::Message;
 
@@ -24,15 +25,10 @@ use crate::{client::of, source::Source};
 /// encoded again.
 pub(crate) fn messages(data: &[u8]) {
     let mut source = Source::new(data);
-    match source.below(9) {
-        0 => check(source.rest(), wire::update_from_wire, |(update, once)| wire::update_to_wire(update, once)),
-        1 => check(source.rest(), wire::updated_from_wire, wire::updated_to_wire),
-        2 => check(source.rest(), wire::lookup_from_wire, |(at, lookup)| lookup_to_wire(at, lookup)),
-        3 => check(source.rest(), wire::found_from_wire, wire::found_to_wire),
-        4 => check(source.rest(), |watch| Ok(wire::watch_from_wire(watch)), wire::watch_to_wire),
-        5 => check(source.rest(), wire::changes_from_wire, changes_to_wire),
-        6 => check(source.rest(), |call: pb::StoreCall| wire::store_call_from_wire(call.call), call_to_wire),
-        7 => check(source.rest(), pipeline_call_from_wire, pipeline_call_to_wire),
+    match source.below(4) {
+        0 => check(source.rest(), |watch| Ok(wire::watch_from_wire(watch)), wire::watch_to_wire),
+        1 => check(source.rest(), wire::changes_from_wire, changes_to_wire),
+        2 => check(source.rest(), pipeline_call_from_wire, pipeline_call_to_wire),
         _ => pipeline_reply(source.rest()),
     }
 }
@@ -71,22 +67,9 @@ fn check<M: Message + Default, T: Clone + PartialEq + Debug>(
     assert_eq!(from(again), Ok(value));
 }
 
-fn lookup_to_wire(at: ReadAt, lookup: ReadRequest) -> pb::LookupRequest {
-    wire::lookup_to_wire(at, lookup).unwrap_or_else(|error| panic!("a decoded lookup cannot be encoded: {error}"))
-}
-
 fn changes_to_wire(Changes { revision, changes }: Changes) -> pb::Changes {
     let changes = changes.into_iter().map(wire::change_to_wire).collect();
     pb::Changes { revision: revision.0, changes, ..Default::default() }
-}
-
-fn call_to_wire(call: Call) -> pb::StoreCall {
-    let call = match call {
-        Call::Update { update, once } => PbCall::Update(wire::update_to_wire(update, once)),
-        Call::Lookup { at, lookup } => PbCall::Lookup(lookup_to_wire(at, lookup)),
-        other => panic!("the service `Store` has no such call: {other:?}"),
-    };
-    pb::StoreCall { number: 1, call: Some(call) }
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
@@ -98,22 +81,23 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Change::Expired { key: key() },
     ];
     let changes = changes_to_wire(Changes { revision: Revision(4), changes });
-    let calls = [
-        Call::Update { update: WriteRequest::Unpin(Revision(3)), once: Some(once()) },
-        Call::Lookup { at: ReadAt::Stale, lookup: ReadRequest::Lease(LeaseId(2)) },
+    let ops = vec![
+        Op::Put { key: key(), value: Bytes::new() },
+        Op::Delete { key: key() },
+        Op::Increment { key: key(), by: -3 },
     ];
-    let updates = some_updates().into_iter().map(|update| of(0, &wire::update_to_wire(update, Some(once()))));
-    let results = some_results().into_iter().map(|updated| of(1, &wire::updated_to_wire(updated)));
-    let lookups = some_lookups().into_iter().map(|lookup| of(2, &lookup_to_wire(ReadAt::Lease, lookup)));
-    let found =
-        some_found().into_iter().map(|value| of(3, &wire::found_to_wire(Versioned { value, revision: Revision(4) })));
-    let others = watches.iter().map(|watch| of(4, watch)).chain([of(5, &changes)]);
-    let calls = calls.into_iter().map(|call| of(6, &call_to_wire(call)));
+    let calls = [
+        Call::Commit { txn: Txn { ops }, once: Some(once()) },
+        Call::GetMany { at: ReadAt::Stale, keys: vec![key()] },
+        Call::ContainsMany { at: ReadAt::Lease, keys: vec![key(), Bytes::new()] },
+    ];
     let writes = some_updates().into_iter().map(|update| Call::Update { update, once: Some(once()) });
-    let requests = writes.take(2).map(|call| of(7, &pipeline_call_to_wire(call)));
-    let replies = some_results().into_iter().take(2).map(|it| of(8, &pipeline_reply_to_wire(Answer::Updated(it))));
-    let released = updates.chain(results).chain(lookups).chain(found).chain(others).chain(calls);
-    released.chain(requests).chain(replies).collect()
+    let reads = some_lookups().into_iter().map(|lookup| Call::Lookup { at: ReadAt::Lease, lookup });
+    let requests = calls.into_iter().chain(writes).chain(reads).map(|call| of(2, &pipeline_call_to_wire(call)));
+    let found = some_found().into_iter().map(|value| Answer::Found(Versioned { value, revision: Revision(4) }));
+    let answers = some_results().into_iter().map(Answer::Updated).chain(found);
+    let replies = answers.map(|answer| of(3, &pipeline_reply_to_wire(answer)));
+    watches.iter().map(|watch| of(0, watch)).chain([of(1, &changes)]).chain(requests).chain(replies).collect()
 }
 
 fn key() -> Bytes {

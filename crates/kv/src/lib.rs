@@ -13,7 +13,7 @@ pub use crate::{
         StepResult, Transaction, Value, Versioned,
     },
     db::{
-        Election, HandleOptions, Lease, Level, Lock, Scan, Snapshot, Sublevel, Watch, WriteBatch,
+        Election, HandleOptions, Lease, Level, Lock, Scan, Snapshot, Sublevel, TransactionAttempt, Watch, WriteBatch,
         codec::{Key, Prefix},
     },
 };
@@ -43,8 +43,7 @@ pub mod handle {
         api::{Committed, LeaseStatus},
         db::{
             Clear, Holder, Keys, LeaderWatch, Leadership, LockGuard, PendingWrite, Pinned, Projection, Sessions,
-            SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, TransactionAttempt, Typed, Values,
-            WatchEvent, Written,
+            SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed, Values, WatchEvent, Written,
         },
     };
 }
@@ -57,12 +56,12 @@ pub mod history {
 pub mod store {
     //! The low-level interface under [`Level`](crate::Level), without retries.
     //!
-    //! Use [`Kv`] to call a store directly, and implement [`Backend`] to write or wrap one.
+    //! Use [`Kv`] to call a store directly, and implement it to write or wrap one.
 
     pub use crate::{
         api::{
-            Answer, Call, ChangeStream, IdempotencyKey, Kv, KvPipeline, Limits, Pipeline, ReadRequest, ReadResponse,
-            ScanPage, ScanSpec, SessionId, SessionLimits, WatchSpec, WriteRequest, WriteResponse, backend::Backend,
+            Answer, Call, ChangeStream, IdempotencyKey, Kv, KvExt, KvPipeline, Limits, Pipeline, ReadRequest,
+            ReadResponse, ScanPage, ScanSpec, SessionId, SessionLimits, WatchSpec, WriteRequest, WriteResponse,
             ended_watch,
         },
         db::OrderedWriter,
@@ -80,7 +79,7 @@ pub mod procedure {
 pub mod internal {
     pub mod probes;
 
-    pub use coracle_storage::{internal::simulator, simulation};
+    pub use coracle_storage::internal::simulator;
     pub use coracle_tables::session::SESSION_PENDING;
 
     pub use crate::api::{

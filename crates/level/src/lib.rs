@@ -29,17 +29,15 @@
 //!
 //! Most applications need only the types on this page, plus [`codec`] for typed keys and values.
 
-mod compat;
 pub mod machine;
 #[cfg(test)]
 mod tests;
 
-pub use crate::compat::*;
 use coracle_kv::api;
 pub use coracle_kv::{
     Change, Changes, Condition, Election, Error, Expiry, HandleOptions, Key, KeyRange, Lease, LeaseId, Level, Lock,
-    Outcome, Prefix, ReadAt, Result, Revision, Scan, Snapshot, Step, StepResult, Sublevel, Transaction, Value,
-    Versioned, Watch, WriteBatch, auth, codec, collections, handle, history, store,
+    Outcome, Prefix, ReadAt, Result, Revision, Scan, Snapshot, Step, StepResult, Sublevel, Transaction,
+    TransactionAttempt, Value, Versioned, Watch, WriteBatch, auth, codec, collections, handle, history, store,
 };
 
 pub use crate::machine::memory::MemoryKv;

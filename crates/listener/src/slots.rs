@@ -1,7 +1,6 @@
 //! Tracks a port's connections, and picks one to evict when a limit is reached.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::Duration,
@@ -81,18 +80,9 @@ impl Slots {
         self.state.lock().open.len()
     }
 
-    /// Evicts the idle connection that buffers the most, if it holds at least `bytes_min`. Returns whether it did.
-    #[doc(hidden)]
-    #[deprecated(since = "0.1.3", note = "the `Budget` disconnects clients when memory is short")]
-    pub fn evict_largest(&self, bytes_min: usize) -> bool {
-        self.evict(|_, activity| Some(activity.bytes()).filter(|bytes| *bytes >= bytes_min))
-    }
-
     /// Returns whether another connection fits, evicting the longest-idle one if necessary.
     pub(crate) fn make_room(&self) -> bool {
-        !self.is_crowded()
-            || self.evict(|idle_since, _| Some(Reverse(idle_since)))
-            || self.connections() < self.connections_max
+        !self.is_crowded() || self.evict_longest_idle() || self.connections() < self.connections_max
     }
 
     /// Returns whether only the last sixteenth of the slots is free, which is for users who have at most half of them.
@@ -100,15 +90,15 @@ impl Slots {
         self.connections() >= self.connections_max - self.connections_max / 16
     }
 
-    /// Evicts the highest-ranked connection that has been idle long enough. Ties go to the oldest.
-    fn evict<R: Ord>(&self, rank: impl Fn(Instant, &dyn Activity) -> Option<R>) -> bool {
+    /// Evicts the connection that has been idle the longest, if that is long enough. Ties go to the oldest.
+    fn evict_longest_idle(&self) -> bool {
         let State { open, evicted, .. } = &mut *self.state.lock();
         let now = Instant::now();
         let candidates = open.iter().filter_map(|(id, (activity, _))| {
             let since = activity.idle_since().filter(|since| now.duration_since(*since) >= self.idle_time_min)?;
-            Some((rank(since, &**activity)?, Reverse(*id)))
+            Some((since, *id))
         });
-        let Some((activity, task)) = candidates.max().and_then(|(_, Reverse(id))| open.remove(&id)) else {
+        let Some((activity, task)) = candidates.min().and_then(|(_, id)| open.remove(&id)) else {
             return false;
         };
         tracing::debug!(port = self.port, bytes = activity.bytes(), "evicting an idle client connection");

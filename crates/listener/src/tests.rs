@@ -74,21 +74,6 @@ async fn only_the_longest_idle_connection_is_closed_for_a_new_one() {
     assert!(!slots.make_room(), "a connection is evicted once");
 }
 
-#[expect(deprecated, reason = "released programs call it")]
-#[tokio::test(start_paused = true)]
-async fn idle_connection_with_the_largest_buffers_gives_way() {
-    let slots = Slots::new("test", 10, IDLE_TIME_MIN);
-    let mut tasks = JoinSet::new();
-    let connections = [(true, 10), (true, 100), (true, 200), (false, 1000)];
-    let connections = connections.map(|(is_idle, bytes)| open(&slots, &mut tasks, is_idle, bytes));
-    assert!(!slots.evict_largest(50), "no connection has been idle long enough");
-    advance(IDLE_TIME_MIN).await;
-    assert!(slots.evict_largest(50));
-    assert_eq!(connections.each_ref().map(is_evicted), [false, false, true, false]);
-    assert!(slots.evict_largest(50));
-    assert!(!slots.evict_largest(50), "the rest are small or busy");
-}
-
 #[tokio::test]
 async fn c34_last_slots_are_kept_from_a_user_with_most_connections() {
     let slots = Slots::new("test", 32, IDLE_TIME_MIN);

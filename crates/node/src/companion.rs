@@ -7,7 +7,7 @@ use tracing::Instrument;
 use crate::{
     bootstrap::FirstEntry,
     error::{StartError, StopReason},
-    handle::Node,
+    handle::Group,
     inbox::Lifecycle,
     options::StartOptions,
     process::Process,
@@ -23,12 +23,12 @@ use crate::{
 /// # Errors
 /// Fails if the main group stops first. Any other failure stops the main group too.
 pub fn start_companion(
-    main: &Node,
+    main: &Group,
     group: GroupId,
     start: StartOptions,
     machine: Box<dyn StateMachine>,
     first_entry: FirstEntry,
-) -> impl Future<Output = Result<Node, StartError>> + Send + use<> {
+) -> impl Future<Output = Result<Group, StartError>> + Send + use<> {
     let mut options = main.shared.options.clone();
     let main_group = std::mem::replace(&mut options.group, group);
     // The application has written its policy for its own state machine.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index, Membership, MembershipChange, NodeId, Status};
-use coracle_replica::{RequestError, Tombstone, TombstoneError};
+use coracle_replica::{Tombstone, TombstoneError};
 use coracle_storage::{RecoveredLog, StorageError};
 use tokio::{
     task::JoinSet,
@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use crate::{
+    MembershipError,
     bootstrap::{
         persist::membership_state,
         tombstone::{self, Deletion},
@@ -76,7 +77,7 @@ pub enum DeleteError {
         /// The group.
         group: GroupId,
         /// The membership change's outcome.
-        source: RequestError,
+        source: MembershipError,
     },
     /// The store cannot delete groups.
     #[error("the {engine} store does not support deleting groups")]
@@ -107,8 +108,8 @@ impl Groups {
     /// Deletes this process's replica after it has been removed from the group, and reclaims its space. A running
     /// replica is shut down first.
     ///
-    /// Remove the process with [`Node::leave`](crate::Node::leave) beforehand. This call waits for a removal that is in
-    /// progress, and asks the other members if the replica has missed it. A tombstone remains, so the group can only
+    /// Remove the process with [`Group::leave`](crate::Group::leave) beforehand. This call waits for a removal that is
+    /// in progress, and asks the other members if the replica has missed it. A tombstone remains, so the group can only
     /// start here again by joining, as a learner. Deleting a replica twice is not an error.
     ///
     /// State that your state machine keeps outside the node's store is yours to delete afterwards.
@@ -180,7 +181,7 @@ impl Groups {
         // Another node may have joined just before the replica stopped.
         let last = node.raft_status();
         if !is_alone || !is_last_member(&last) {
-            return Err(failed(RequestError::Unknown));
+            return Err(failed(MembershipError::Unknown));
         }
         if let Some(stopped) = Stopped::read(process, group).await? {
             let tombstone = stopped.checked_tombstone(own, last.membership_index, &last.membership)?;

@@ -11,7 +11,7 @@ use crate::{
     balancer::balance,
     deletion::delete_orphans,
     error::StartError,
-    handle::Node,
+    handle::Group,
     host::Reservation,
     inbox::Lifecycle,
     io::resources::Resources,
@@ -39,7 +39,7 @@ pub struct Groups {
 pub enum GroupState {
     /// The replica is recovering its data, or waiting to bootstrap or join its cluster.
     Starting,
-    /// The replica is running. It may be [hibernating](Node::is_hibernating).
+    /// The replica is running. It may be [hibernating](Group::is_hibernating).
     Running,
     /// The store has the replica's data, but the replica has not been started, or is shutting down or has stopped.
     Stopped,
@@ -99,7 +99,7 @@ impl Groups {
     /// # Errors
     /// Fails if the options conflict with the store or another group, if the peers reject this node, or on a storage or
     /// operating system error.
-    pub async fn start(&self, options: GroupOptions, machine: Box<dyn StateMachine>) -> Result<Node, StartError> {
+    pub async fn start(&self, options: GroupOptions, machine: Box<dyn StateMachine>) -> Result<Group, StartError> {
         self.start_with(options, StartOptions::default(), machine).await
     }
 
@@ -112,7 +112,7 @@ impl Groups {
         options: GroupOptions,
         start: StartOptions,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Node, StartError> {
+    ) -> Result<Group, StartError> {
         let span = tracing::info_span!("node", id = %self.id(), group = %options.group);
         let starting = start_group(self.process.clone(), options, start, machine, Owner::Groups, None);
         match self.process.runtime() {
@@ -151,15 +151,15 @@ impl Groups {
     }
 
     /// Returns a group's node if it is running.
-    pub fn get(&self, group: GroupId) -> Option<Node> {
+    pub fn get(&self, group: GroupId) -> Option<Group> {
         self.process.host.node(group)
     }
 
     /// Enables or disables leader balancing. Default: disabled.
     ///
     /// While it is enabled, this process transfers leaderships to members whose processes lead clearly fewer groups.
-    /// Enable it in all processes. It respects [leader priorities](Node::set_leader_priority), but may undo a manual
-    /// [transfer](Node::transfer).
+    /// Enable it in all processes. It respects [leader priorities](Group::set_leader_priority), but may undo a manual
+    /// [transfer](Group::transfer).
     pub fn set_leader_balancing(&self, is_on: bool) {
         self.process.is_balancing.send_replace(is_on);
     }

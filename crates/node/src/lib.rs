@@ -3,16 +3,16 @@
 //! Most applications should use the `coracle` crate, which adds a builder, storage and transport adapters, and a
 //! key-value store.
 //!
-//! [`Node::start`] bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica until it
-//! shuts down or fails. [`Groups`] does the same for many Raft groups that share one store and one transport.
+//! [`Group::start`] bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica until
+//! it shuts down or fails. [`Groups`] does the same for many Raft groups that share one store and one transport.
 //!
 //! Each replica is owned by a single task that never blocks on I/O. A few threads, shared by all groups, handle log,
 //! state machine and snapshot work that may block. All consensus decisions are made in `coracle-replica`, which does no
 //! I/O.
 //!
-//! Start with [`Node`] and [`NodeOptions`].
+//! Start with [`Group`] and [`NodeOptions`].
 //!
-//! This runs a single node with a store, a transport and any `StateMachine`. For brevity, it uses the superseded
+//! This runs a single node with a store, a transport and any `StateMachine`. For brevity, it uses the untyped
 //! `Machine` trait:
 //!
 //! ```
@@ -21,7 +21,7 @@
 //! use std::{sync::Arc, time::Duration};
 //!
 //! use bytes::Bytes;
-//! use coracle_node::{Consistency, Node, NodeOptions};
+//! use coracle_node::{Consistency, Group, NodeOptions};
 //! use coracle_storage::{InMemory, Machine};
 //! use coracle_storage_memory::MemoryStore;
 //! use coracle_transport_memory::MemoryNetwork;
@@ -47,7 +47,7 @@
 //!
 //! let options = NodeOptions::new("boats", vec!["/memory/1".parse()?]);
 //! let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(MemoryNetwork::new().transport()));
-//! let node = Node::start(options, store, transport, Box::new(InMemory::new(Register(Bytes::new())))).await?;
+//! let node = Group::start(options, store, transport, Box::new(InMemory::new(Register(Bytes::new())))).await?;
 //! node.wait_for_leader(Duration::from_secs(60)).await.ok_or("no leader")?;
 //! node.propose("coracle").await?;
 //! assert_eq!(node.query("", Consistency::Linearizable).await?.data, "coracle");
@@ -61,7 +61,6 @@ mod bootstrap;
 mod clock;
 mod cluster;
 mod companion;
-mod compat;
 mod deletion;
 mod error;
 mod event_loop;
@@ -81,11 +80,9 @@ mod start;
 #[cfg(test)]
 mod tests;
 
-pub use bootstrap::invite::{JoinError, PromotionError};
 pub use bootstrap::side_log::{has_tombstone, machine_record, record_recovery, recorded_machine};
 pub use cluster::bootstrap_control::BootstrapControl;
 pub use cluster::metadata::MetadataError;
-pub use compat::*;
 pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, LeaveOutError, Reply, RequestError};
 #[doc(hidden)]
 pub use coracle_storage::internal::DiskRoom;
@@ -93,8 +90,8 @@ pub use deletion::DeleteError;
 pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
 pub use handle::{
-    AppliedError, CommittedCommand, MemberRequestError, Node, Pipeline, StoredSnapshots, Subscription,
-    SubscriptionError, TransferError, WeakNode, leading::FencingToken, leave::RemovalError, ping::Ping,
+    AppliedError, CommittedCommand, Group, MemberRequestError, Pipeline, StoredSnapshots, Subscription,
+    SubscriptionError, TransferError, WeakGroup, leading::FencingToken, membership_error::MembershipError, ping::Ping,
     upgrade::UpgradeStatus,
 };
 pub use host::Reservation;

@@ -34,7 +34,7 @@ pub enum BootstrapMode {
     Peers(Vec<Address>),
     /// Join an existing cluster, trying these members in turn until one accepts the node.
     Join(Vec<Address>),
-    /// Wait until a leader adds the node with [`Node::join`](crate::Node::join).
+    /// Wait until a leader adds the node with [`Group::join`](crate::Group::join).
     Standby,
     /// Join the cluster that the discovered nodes belong to. If there is none, bootstrap one with exactly the expected
     /// number of nodes.
@@ -233,10 +233,10 @@ pub struct StartOptions {
     pub observers: Observers,
     /// Lets an operator inspect and steer the bootstrap while it waits for peers.
     pub control: BootstrapControl,
-    /// Timeout for [`Node::propose`](crate::Node::propose). A command that times out may or may not take effect.
+    /// Timeout for [`Group::propose`](crate::Group::propose). A command that times out may or may not take effect.
     /// Default: none.
     pub command_timeout: Option<Duration>,
-    /// The node's metadata; see [`Node::set_metadata`](crate::Node::set_metadata). By default, the node keeps its
+    /// The node's metadata; see [`Group::set_metadata`](crate::Group::set_metadata). By default, the node keeps its
     /// current metadata.
     pub metadata: Option<Bytes>,
     /// The state machine's name, 1 to 128 bytes long. It is recorded in the store, and nodes with different names
@@ -248,7 +248,7 @@ pub struct StartOptions {
     pub inferred_machine: Option<MachineKind>,
     /// The node's disk reserve. Default: none.
     pub disk_reserve: Option<DiskReserve>,
-    /// The node's [leader priority](crate::Node::set_leader_priority). Default: 0.
+    /// The node's [leader priority](crate::Group::set_leader_priority). Default: 0.
     pub leader_priority: u8,
     /// Idle time after which the group hibernates. Only [`Groups`](crate::Groups) can watch over hibernating groups,
     /// so a single node rejects this option. Default: never.

@@ -24,12 +24,11 @@ use crate::{
     companion,
     error::{Configuration, StartError, StopReason},
     event_loop::{EventLoop, Finished},
-    handle::{Node, Shared},
+    handle::{Group, Shared},
     host::Registration,
     inbox::{Inbox, InboxLimits, Lifecycle},
     io::{identity, resources::Resources, storage::Storage},
     observe::{
-        event::NodeEvent,
         observation::Observation,
         observers::{Detail, Observers},
     },
@@ -52,7 +51,7 @@ pub(crate) enum Owner {
     MainGroup(GroupId),
 }
 
-impl Node {
+impl Group {
     /// Starts a node: assigns an identity to a new store, listens for peers, bootstraps or joins a cluster if the store
     /// is empty, recovers the log and runs the replica. Bootstrapping waits until all peers are up. Must be called
     /// within a tokio runtime that has time enabled.
@@ -65,16 +64,16 @@ impl Node {
         store: Arc<dyn Store>,
         transport: Arc<dyn Transport>,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Node, StartError> {
+    ) -> Result<Group, StartError> {
         start_single(options, StartOptions::default(), None, store, transport, machine).await
     }
 
-    /// Like [`Node::start`], but takes additional startup options and runs on `runtime`.
+    /// Like [`Group::start`], but takes additional startup options and runs on `runtime`.
     /// If `runtime` has its own threads, the node still stops when the current runtime shuts down.
     /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
     ///
     /// # Errors
-    /// See [`Node::start`]. Also fails if the bootstrap times out.
+    /// See [`Group::start`]. Also fails if the bootstrap times out.
     pub async fn start_on(
         runtime: &NodeRuntime,
         options: NodeOptions,
@@ -82,7 +81,7 @@ impl Node {
         store: Arc<dyn Store>,
         transport: Arc<dyn Transport>,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Node, StartError> {
+    ) -> Result<Group, StartError> {
         let starting = start_single(options, start, Some(runtime.clone()), store, transport, machine);
         run_on(runtime, starting).await
     }
@@ -108,7 +107,7 @@ async fn start_single(
     store: Arc<dyn Store>,
     transport: Arc<dyn Transport>,
     machine: Box<dyn StateMachine>,
-) -> Result<Node, StartError> {
+) -> Result<Group, StartError> {
     let (process, options) = options.split();
     check(&options, &start)?;
     if start.hibernate_after.is_some() {
@@ -139,7 +138,7 @@ pub(crate) async fn start_group(
     machine: Box<dyn StateMachine>,
     owner: Owner,
     first_entry: Option<FirstEntry>,
-) -> Result<Node, StartError> {
+) -> Result<Group, StartError> {
     check(&options, &start)?;
     start.check_replacement(&options.founding, &process.addresses)?;
     let resources = process.resources()?;
@@ -307,7 +306,7 @@ impl Starting {
     }
 
     /// Spawns the event loop, which owns the group's storage from now on.
-    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start, kind: StartKind) -> Result<Node, StartError> {
+    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start, kind: StartKind) -> Result<Group, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let transport = process.transport.clone();
@@ -350,7 +349,7 @@ impl Starting {
             process: Arc::downgrade(&process),
             is_one_of_several: owner == Owner::Groups,
         };
-        let node = Node { shared: Arc::new(shared) };
+        let node = Group { shared: Arc::new(shared) };
         let asks_to_join = kind != StartKind::Successor && !matches!(owner, Owner::MainGroup(_));
         node.background().spawn_tasks(&node.shared.options, asks_to_join);
         node.answer_forwarded();
@@ -403,7 +402,6 @@ async fn supervise(running: JoinHandle<Finished>, end: End) {
     }
     drop(registration);
     drop(process);
-    state.events.send(NodeEvent::Stopped(reason.clone()));
     state.observers.publish(Detail::Changes, || Observation::Stopped(reason.clone()));
     drop(observers);
     stop.send_replace(Some(reason));
@@ -480,8 +478,8 @@ async fn recover_replica(
 /// down. A leftover handle would otherwise keep its port and its store open.
 pub(crate) async fn run_on(
     runtime: &NodeRuntime,
-    starting: impl Future<Output = Result<Node, StartError>>,
-) -> Result<Node, StartError> {
+    starting: impl Future<Output = Result<Group, StartError>>,
+) -> Result<Group, StartError> {
     let node = runtime.enter(starting).await?;
     if runtime.is_dedicated() {
         let end = ShutDownOnDrop(node.shared.inbox.clone());

@@ -44,7 +44,6 @@
 #[cfg(not(any(feature = "memory", feature = "redis", feature = "level")))]
 compile_error!("coracle-presence needs a store: enable the feature `memory`, `redis` or `level`");
 
-mod compat;
 mod driver;
 mod error;
 mod event;

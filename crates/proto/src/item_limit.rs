@@ -32,23 +32,9 @@ const NESTING: u64 = 0;
 /// Number of the field of a step that holds a nested transaction.
 const NESTED_STEP: u64 = 7;
 
-const OPERATIONS: Repeated = Repeated { paths: &[&[1]], limit: "operations per request" };
 const KEYS: Repeated = Repeated { paths: &[&[2]], limit: "keys per request" };
-/// The calls of a message, the keys in their `get_many` and `contains_many`, and the operations in their `commit`.
-const CALLS: Repeated = Repeated {
-    paths: &[&[1], &[1, 2, 2], &[1, 3, 2], &[1, 5, 1]],
-    limit: "calls, operations and keys per message of calls",
-};
-/// The conditions and the steps of a transaction. Leases to renew take no more memory than they have bytes.
-const STEPS: Repeated = Repeated { paths: &[&[2, NESTING]], limit: "conditions and steps per request" };
-const KEYS_OF_LOOKUP: Repeated = Repeated { paths: &[&[3, 1]], limit: KEYS.limit };
-/// The calls of a message, the conditions and steps in their `update`, and the keys in their `lookup`.
-const STORE_CALLS: Repeated = Repeated {
-    paths: &[&[1], &[1, 2, 2, NESTING], &[1, 3, 3, 1]],
-    limit: "calls, conditions, steps and keys per message of calls",
-};
 /// The conditions and steps of a `TransactRequest`.
-const TRANSACTION: Repeated = Repeated { paths: &[&[1, NESTING]], limit: STEPS.limit };
+const TRANSACTION: Repeated = Repeated { paths: &[&[1, NESTING]], limit: "conditions and steps per request" };
 /// The calls of a message, the keys in their reads, and the conditions and steps in their transactions.
 const PIPELINE: Repeated = Repeated {
     paths: &[&[1], &[1, 2, 2], &[1, 3, 2], &[1, 6, 2], &[1, 7, 1, NESTING]],
@@ -65,13 +51,8 @@ fn repeated(message: TypeId) -> Option<Repeated> {
         (TypeId::of::<client::TransactRequest>(), TRANSACTION),
         (TypeId::of::<client::GetTtlRequest>(), KEYS),
         (TypeId::of::<client::PipelineRequest>(), PIPELINE),
-        (TypeId::of::<client::CommitRequest>(), OPERATIONS),
         (TypeId::of::<client::GetManyRequest>(), KEYS),
         (TypeId::of::<client::ContainsManyRequest>(), KEYS),
-        (TypeId::of::<client::ExchangeRequest>(), CALLS),
-        (TypeId::of::<client::UpdateRequest>(), STEPS),
-        (TypeId::of::<client::LookupRequest>(), KEYS_OF_LOOKUP),
-        (TypeId::of::<client::StoreExchangeRequest>(), STORE_CALLS),
         (TypeId::of::<client::WatchManyRequest>(), WATCHES),
         (TypeId::of::<client::SetUserRequest>(), ROLES),
         (TypeId::of::<client::TypedPipelineRequest>(), TYPED_CALLS),
@@ -134,6 +115,11 @@ mod tests {
         [number << 3 | 2, 0].repeat(count).into()
     }
 
+    fn steps(count: usize) -> Bytes {
+        let transaction = client::Transaction { then: vec![client::Step::default(); count], ..Default::default() };
+        client::TransactRequest { transaction: Some(transaction), ..Default::default() }.encode_to_vec().into()
+    }
+
     /// Returns the limit's name and the number of items of a refused request; `None` if it is decoded.
     fn refused<U: Message + Default + 'static>(bytes: Bytes) -> Option<(String, usize)> {
         let status = decode::<U>(bytes).err()?;
@@ -146,9 +132,9 @@ mod tests {
     #[test]
     fn p9_requests_with_more_items_than_any_node_accepts_are_not_decoded() {
         let too_many = |limit: &str, items| Some((limit.to_owned(), items));
-        assert_eq!(refused::<client::CommitRequest>(items(1, 4 << 20)), too_many("operations per request", 4 << 20));
+        assert_eq!(refused::<client::GetManyRequest>(items(2, 4 << 20)), too_many("keys per request", 4 << 20));
         let next = ITEMS_MAX + 1;
-        assert_eq!(refused::<client::CommitRequest>(items(1, next)), too_many("operations per request", next));
+        assert_eq!(refused::<client::TransactRequest>(steps(next)), too_many(TRANSACTION.limit, next));
         assert_eq!(refused::<client::GetManyRequest>(items(2, next)), too_many("keys per request", next));
         assert_eq!(refused::<client::ContainsManyRequest>(items(2, next)), too_many("keys per request", next));
         assert_eq!(refused::<client::WatchManyRequest>(items(1, next)), too_many("watches per request", next));
@@ -157,17 +143,18 @@ mod tests {
 
     #[test]
     fn requests_at_the_limit_are_decoded() {
-        assert_eq!(decode::<client::CommitRequest>(items(1, ITEMS_MAX)).unwrap().ops.len(), ITEMS_MAX);
+        let request = decode::<client::TransactRequest>(steps(ITEMS_MAX)).unwrap();
+        assert_eq!(request.transaction.unwrap().then.len(), ITEMS_MAX);
         // The other field makes the request large enough to be counted.
         let at = client::ReadAt { revision: 1 << 60, ..Default::default() };
         let keys = vec![Bytes::from_static(b"key"); ITEMS_MAX];
         let request = client::GetManyRequest { at: Some(at), keys };
         assert_eq!(decode::<client::GetManyRequest>(request.encode_to_vec().into()).unwrap(), request);
         let value = Bytes::from(vec![b'v'; 1 << 20]);
-        let op = client::Op { op: Some(client::op::Op::Put(client::Put { key: Bytes::new(), value })) };
-        let once = Some(client::Once { session: 1, sequence: 2, floor: 0 });
-        let request = client::CommitRequest { ops: vec![op], once };
-        assert_eq!(decode::<client::CommitRequest>(request.encode_to_vec().into()).unwrap(), request);
+        let put = client::Step { step: Some(client::step::Step::Put(client::PutStep { value, ..Default::default() })) };
+        let transaction = Some(client::Transaction { then: vec![put], ..Default::default() });
+        let request = client::TransactRequest { transaction, ..Default::default() };
+        assert_eq!(decode::<client::TransactRequest>(request.encode_to_vec().into()).unwrap(), request);
     }
 
     #[test]
@@ -181,50 +168,8 @@ mod tests {
         // A group, a length beyond the end, an endless key, a truncated number.
         for end in [&[0x0b][..], &[0x0a, 5, 0], &[0xff; 11], &[0x0d, 0, 0]] {
             let bytes = [&items(1, quick_or_full(2 * ITEMS_MAX, 4 << 20))[..], end].concat();
-            assert_eq!(decode::<client::CommitRequest>(bytes.into()).unwrap_err().code(), Code::Internal, "{end:?}");
+            assert_eq!(decode::<client::PipelineRequest>(bytes.into()).unwrap_err().code(), Code::Internal, "{end:?}");
         }
-    }
-
-    #[test]
-    fn calls_count_together_with_their_keys_and_operations() {
-        let commit = |ops: usize| client::CommitRequest { ops: vec![client::Op::default(); ops], once: None };
-        let keys = |keys: usize| vec![Bytes::new(); keys];
-        let calls = [
-            client::call::Call::Commit(commit(3)),
-            client::call::Call::GetMany(client::GetManyRequest { at: None, keys: keys(4) }),
-            client::call::Call::ContainsMany(client::ContainsManyRequest { at: None, keys: keys(5) }),
-            client::call::Call::Page(client::PageRequest::default()),
-        ];
-        let numbered = (1..).zip(calls).map(|(number, call)| client::Call { number, call: Some(call) });
-        let request = client::ExchangeRequest { calls: numbered.collect() };
-        assert_eq!(count(&request.encode_to_vec(), CALLS.paths), Ok(4 + 3 + 4 + 5));
-        let too_many = |items| Some((CALLS.limit.to_owned(), items));
-        assert_eq!(refused::<client::ExchangeRequest>(items(1, ITEMS_MAX + 1)), too_many(ITEMS_MAX + 1));
-        let call = client::Call { number: 1, call: Some(client::call::Call::Commit(commit(ITEMS_MAX))) };
-        let request = client::ExchangeRequest { calls: vec![call] };
-        assert_eq!(refused::<client::ExchangeRequest>(request.encode_to_vec().into()), too_many(ITEMS_MAX + 1));
-    }
-
-    #[test]
-    fn calls_of_the_store_count_together_with_their_steps_and_keys() {
-        let transaction = client::Transaction {
-            conditions: vec![client::Condition::default(); 3],
-            then: vec![client::Step::default(); 4],
-            otherwise: vec![client::Step::default(); 5],
-        };
-        let update = client::update_request::Update::Transaction(transaction);
-        let update = client::UpdateRequest { once: None, update: Some(update) };
-        assert_eq!(count(&update.encode_to_vec(), STEPS.paths), Ok(3 + 4 + 5));
-        let keys = client::Keys { keys: vec![Bytes::new(); 6] };
-        let lookup = client::lookup_request::Lookup::TimesToLive(keys);
-        let lookup = client::LookupRequest { at: None, lookup: Some(lookup) };
-        assert_eq!(count(&lookup.encode_to_vec(), KEYS_OF_LOOKUP.paths), Ok(6));
-        let calls = [client::store_call::Call::Update(update), client::store_call::Call::Lookup(lookup)];
-        let numbered = (1..).zip(calls).map(|(number, call)| client::StoreCall { number, call: Some(call) });
-        let request = client::StoreExchangeRequest { calls: numbered.collect() };
-        assert_eq!(count(&request.encode_to_vec(), STORE_CALLS.paths), Ok(2 + 3 + 4 + 5 + 6));
-        let too_many = Some((STORE_CALLS.limit.to_owned(), ITEMS_MAX + 1));
-        assert_eq!(refused::<client::StoreExchangeRequest>(items(1, ITEMS_MAX + 1)), too_many);
     }
 
     #[test]
@@ -279,29 +224,23 @@ mod tests {
         let requests: BTreeSet<_> = arguments
             .filter_map(|rest| rest.split_once("super::")?.1.split(|c: char| !c.is_alphanumeric()).next())
             .collect();
-        assert!(requests.contains("PageRequest") && requests.contains("JoinRequest"), "{requests:?}");
+        assert!(requests.contains("ScanRequest") && requests.contains("JoinRequest"), "{requests:?}");
         let with_items: Vec<_> = requests.into_iter().filter(|request| has_items(code, request)).collect();
         let limited = [
-            "CommitRequest",
             "ContainsManyRequest",
-            "ExchangeRequest",
             "GetManyRequest",
             "GetTtlRequest",
-            "LookupRequest",
             "PipelineRequest",
             // Needs no limit: lease IDs take no more memory than they have bytes.
             "RenewLeasesRequest",
             "SetUserRequest",
-            "StoreExchangeRequest",
             "TransactRequest",
             "TypedPipelineRequest",
-            "UpdateRequest",
             "WatchManyRequest",
         ];
         assert_eq!(with_items, limited, "add the request to `repeated`");
-        assert_eq!(repeated(TypeId::of::<client::CommitRequest>()), Some(OPERATIONS));
+        assert_eq!(repeated(TypeId::of::<client::TransactRequest>()), Some(TRANSACTION));
         assert_eq!(repeated(TypeId::of::<client::ContainsManyRequest>()), Some(KEYS));
-        assert_eq!(repeated(TypeId::of::<client::StoreExchangeRequest>()), Some(STORE_CALLS));
         assert_eq!(repeated(TypeId::of::<client::GetManyResponse>()), None);
     }
 }

@@ -16,7 +16,6 @@
 //! # Ok::<(), Error>(())
 //! ```
 
-mod compat;
 mod file;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
@@ -33,7 +32,6 @@ mod value;
 mod write;
 
 pub use self::{
-    compat::Record,
     file::{Key, Part, Reader},
     model::{Consumer, Entry, Error, Field, Group, Id, Item, Kind, Limits, Pending, StreamState, Value},
     payload::{Payload, read_functions},

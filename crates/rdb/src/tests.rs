@@ -162,7 +162,6 @@ fn opcodes_before_a_key_keep_its_deadline() {
     assert!(
         matches!(&parts[..], [(Part::AnnotatedKey(key, _), _), (Part::Key(..), _)] if key.expires_at == Some(1000))
     );
-    assert!(matches!(Reader::open(&file[..], LIMITS).unwrap().record(), Err(Error::Type(0xf3))));
 }
 
 #[test]

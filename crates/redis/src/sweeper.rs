@@ -10,6 +10,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Change, Condition, Error, Expiry, KeyRange, ReadAt, Result, Step, StepResult, Transaction,
     procedure::CLAIMS,
+    store::KvExt,
     store::{ScanSpec, WriteRequest},
 };
 use futures_util::StreamExt;

@@ -50,7 +50,6 @@
 mod balancer;
 mod bootstrap;
 mod compaction_policy;
-mod compat;
 mod effects;
 mod envelope;
 mod format_log;

@@ -134,7 +134,7 @@ fn resources(local: &LocalNode) -> impl Fn() -> Resources + use<> {
         resources.user_time = seconds(latest.cpu_seconds - latest.system_seconds);
         resources.system_time = seconds(latest.system_seconds);
         resources.system_memory_bytes = system_memory.unwrap_or_default();
-        resources.is_disk_full = node.raft_status().is_full;
+        resources.is_disk_full = node.group().raft_status().is_full;
         resources
     }
 }
@@ -167,7 +167,7 @@ struct Members(Arc<LocalNode>);
 #[tonic::async_trait]
 impl Topology for Members {
     fn leader(&self) -> Option<u64> {
-        self.0.node.raft_status().leader.filter(|_| self.0.node.is_running()).map(|leader| leader.0)
+        self.0.node.group().raft_status().leader.filter(|_| self.0.node.is_running()).map(|leader| leader.0)
     }
 
     async fn leader_changed(&self, known: Option<u64>) {

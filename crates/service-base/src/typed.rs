@@ -116,7 +116,7 @@ pub(crate) struct ServedMachine {
 impl ServedMachine {
     pub(crate) fn new(checks: Arc<dyn TypedChecks>, node: &Node) -> std::result::Result<ServedMachine, crate::Error> {
         let gateway = checks.gateway(node).map_err(crate::Error::Typed)?;
-        let name = node.machine_id().name.clone().ok_or(crate::Error::UnnamedMachine)?;
+        let name = node.group().machine_id().name.clone().ok_or(crate::Error::UnnamedMachine)?;
         Ok(ServedMachine { name, gateway, checks })
     }
 }

@@ -40,7 +40,6 @@
 mod bugs;
 mod check;
 mod clock;
-mod compat;
 mod coverage;
 mod disk;
 mod faults;

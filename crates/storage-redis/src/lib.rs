@@ -71,7 +71,6 @@
 //! ```
 
 mod codec;
-mod compat;
 mod connection;
 mod fence;
 #[cfg(feature = "fuzzing")]

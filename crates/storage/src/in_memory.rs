@@ -29,7 +29,6 @@ impl EntryContext {
 ///
 /// Commands are neither retried nor deduplicated, so one that is proposed again after an unknown outcome may take
 /// effect twice. A typed state machine handles that, but cannot open the data that a `Machine` has written.
-#[cfg_attr(doc, deprecated(since = "0.1.3", note = "implement `coracle::typed::TypedMachine`, or `StateMachine`"))]
 pub trait Machine: Send + 'static {
     /// Executes a command and returns the reply. The result must depend only on the state and the command.
     fn apply(&mut self, command: &[u8]) -> Bytes;
@@ -60,7 +59,6 @@ pub trait Machine: Send + 'static {
 ///
 /// The machine runs on a worker thread, so a slow call delays later commands and queries, but never a heartbeat.
 #[derive(Debug)]
-#[cfg_attr(doc, deprecated(since = "0.1.3", note = "use `coracle::typed::Typed`, or implement `StateMachine`"))]
 pub struct InMemory<M> {
     machine: M,
     time: LogTime,

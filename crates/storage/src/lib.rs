@@ -10,7 +10,7 @@
 //!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 //!
-//! A state machine needs no cluster to apply entries. For brevity, this one uses the superseded [`Machine`] trait:
+//! A state machine needs no cluster to apply entries. For brevity, this one uses the simpler [`Machine`] trait:
 //!
 //! ```
 //! use bytes::Bytes;
@@ -46,7 +46,6 @@
 
 mod capabilities;
 mod checksum;
-mod compat;
 mod consistency;
 mod disk_policy;
 mod error;
@@ -82,8 +81,6 @@ mod rows;
 pub use capabilities::{Capabilities, ExpiringKeys};
 #[doc(hidden)]
 pub use checksum::crc32;
-#[doc(hidden)]
-pub use compat::simulation;
 pub use consistency::Consistency;
 #[doc(hidden)]
 pub use error::panic_message;

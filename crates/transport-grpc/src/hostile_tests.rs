@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 use coracle_transport::{
-    Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Transport, links::HTTP2_PREFACE,
-    session::Greeting,
+    Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, RefusalScope, RemoteProcess,
+    Transport, links::HTTP2_PREFACE, session::Greeting,
 };
 use coracle_wait::until;
 use parking_lot::Mutex;
@@ -42,10 +42,10 @@ impl Host for TestHost {
     fn hello(&self) -> Hello {
         hello(1)
     }
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        (group == GroupId(1)).then_some(NodeId(1))
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        (group == GroupId(1)).then_some((NodeId(1), 0))
     }
-    fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
         if *self.refuses.lock() { Err(Refusal::NoGroup) } else { Ok(()) }
     }
     fn receive(&self, frames: Vec<Frame>) {
@@ -54,6 +54,13 @@ impl Host for TestHost {
     fn unreachable(&self, _: GroupId, _: NodeId) {
         *self.lost.lock() += 1;
     }
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+    fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+        Vec::new()
+    }
+    fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
     fn answer(&self, question: Bytes) -> Bytes {
         question
     }

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
-    Address, Frame, Host, Hosted, Introduction, Peer, PeerStats, Route, Sent, Transport, TransportError,
+    Address, Frame, Host, Hosted, Introduction, Peer, PeerStats, RefusalScope, Route, Sent, Transport, TransportError,
     check_introduction, check_message,
 };
 use parking_lot::Mutex;
@@ -74,7 +74,7 @@ impl Connection {
         let introduce =
             |host: &dyn Host| Introduction { hello: host.hello_for(&[group]), addresses: host.advertised() };
         let admitted = check_introduction(far, &introduce(near));
-        admitted.inspect_err(|refusal| near.refused_group(group, peer.id, refusal)).ok()?;
+        admitted.inspect_err(|refusal| near.refused(group, peer.id, refusal, RefusalScope::Group)).ok()?;
         let answer = introduce(far);
         check_introduction(near, &answer).ok()?;
         Hosted::of(&answer.hello).expect(group, peer.id, peer.incarnation).ok()?;

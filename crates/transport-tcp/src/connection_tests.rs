@@ -7,7 +7,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 use coracle_transport::{
-    Address, Fault, FaultCounters, GroupHello, Hello, Host, PROTOCOL_VERSION, Transport,
+    Address, Fault, FaultCounters, GroupHello, Hello, Host, PROTOCOL_VERSION, RefusalScope, RemoteProcess, Transport,
     session::{Adapter, Endpoint, Server, SessionOptions},
 };
 use tokio::{
@@ -31,16 +31,23 @@ impl Host for TestHost {
     fn hello(&self) -> Hello {
         hello(1)
     }
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        (group == GroupId(1)).then_some(NodeId(1))
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        (group == GroupId(1)).then_some((NodeId(1), 0))
     }
-    fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
         if *self.refuses.lock().unwrap() { Err(Refusal::NoGroup) } else { Ok(()) }
     }
     fn receive(&self, frames: Vec<Frame>) {
         self.received.lock().unwrap().extend(frames);
     }
     fn unreachable(&self, _: GroupId, _: NodeId) {}
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+    fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+        Vec::new()
+    }
+    fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
     fn answer(&self, question: Bytes) -> Bytes {
         question
     }

@@ -13,7 +13,9 @@
 //!
 //! use bytes::Bytes;
 //! use coracle_core::{GroupId, NodeId};
-//! use coracle_transport::{Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, Transport};
+//! use coracle_transport::{
+//!     Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, RefusalScope, RemoteProcess, Transport,
+//! };
 //! use coracle_transport_tcp::{TcpOptions, TcpTransport};
 //!
 //! /// A process that hosts no Raft groups, and echoes requests.
@@ -23,14 +25,21 @@
 //!     fn hello(&self) -> Hello {
 //!         Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups: Vec::new() }
 //!     }
-//!     fn hosts(&self, _: GroupId) -> Option<NodeId> {
+//!     fn replica(&self, _: GroupId) -> Option<(NodeId, u64)> {
 //!         None
 //!     }
-//!     fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+//!     fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
 //!         Err(Refusal::NoGroup)
 //!     }
 //!     fn receive(&self, _: Vec<Frame>) {}
 //!     fn unreachable(&self, _: GroupId, _: NodeId) {}
+//!     fn advertised(&self) -> Vec<Address> {
+//!         Vec::new()
+//!     }
+//!     fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+//!         Vec::new()
+//!     }
+//!     fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
 //!     fn answer(&self, request: Bytes) -> Bytes {
 //!         request
 //!     }

@@ -13,7 +13,7 @@ use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 
 use crate::{
     Address, Fault, Features, Frame, GroupHello, Hello, Host, Impossible, Introduction, PROTOCOL_VERSION, Peer,
-    Refusal, check_message,
+    Refusal, RefusalScope, check_message,
 };
 
 /// The nodes that a process hosts, as listed in its [`Hello`].
@@ -52,7 +52,7 @@ impl Hosted {
 /// # Errors
 /// Returns a version mismatch, or the first group's refusal.
 pub fn check_hello(host: &dyn Host, hello: &Hello) -> Result<(), Refusal> {
-    check_process(host, hello, &Process::new(hello, &[]))
+    check_process(host, hello, &RemoteProcess::new(hello, &[]))
 }
 
 /// Like [`check_hello`], but also passes the announced addresses to `host`.
@@ -61,31 +61,35 @@ pub fn check_hello(host: &dyn Host, hello: &Hello) -> Result<(), Refusal> {
 /// See [`check_hello`].
 pub fn check_introduction(host: &dyn Host, introduction: &Introduction) -> Result<(), Refusal> {
     let Introduction { hello, addresses } = introduction;
-    check_process(host, hello, &Process::new(hello, addresses))
+    check_process(host, hello, &RemoteProcess::new(hello, addresses))
 }
 
 /// Properties that all groups in a remote process share.
-#[derive(Clone)]
-pub(crate) struct Process {
-    pub(crate) features: Features,
-    pub(crate) boot_nonce: u64,
-    /// The addresses that the process announces.
-    pub(crate) addresses: Vec<Address>,
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RemoteProcess {
+    /// The features in its latest hello.
+    pub features: Features,
+    /// A random number that changes at each start of the process.
+    pub boot_nonce: u64,
+    /// The addresses that it announces.
+    pub addresses: Vec<Address>,
 }
 
-impl Process {
-    pub(crate) fn new(hello: &Hello, addresses: &[Address]) -> Process {
-        Process { features: hello.into(), boot_nonce: hello.boot_nonce, addresses: addresses.to_vec() }
+impl RemoteProcess {
+    /// Describes the process that sent `hello` and announced `addresses`.
+    pub fn new(hello: &Hello, addresses: &[Address]) -> RemoteProcess {
+        RemoteProcess { features: hello.into(), boot_nonce: hello.boot_nonce, addresses: addresses.to_vec() }
     }
 }
 
-fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<(), Refusal> {
+fn check_process(host: &dyn Host, hello: &Hello, process: &RemoteProcess) -> Result<(), Refusal> {
     if hello.version != PROTOCOL_VERSION {
         return Err(Refusal::Version { ours: PROTOCOL_VERSION, theirs: hello.version });
     }
     let mut admitted = Err(Refusal::NoGroup);
     for theirs in &hello.groups {
-        match admit(host, theirs, process) {
+        match host.admit(theirs, process) {
             // Keep going, because the host records the connection for each group.
             Ok(()) => admitted = Ok(()),
             Err(refusal) if admitted == Err(Refusal::NoGroup) => admitted = Err(refusal),
@@ -93,13 +97,6 @@ fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<()
         }
     }
     admitted
-}
-
-/// Checks whether `host` admits a remote group.
-pub(crate) fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), Refusal> {
-    host.admit(theirs)?;
-    host.admit_process(theirs, process.boot_nonce, &process.addresses)?;
-    host.admit_features(theirs, process.features)
 }
 
 /// Validates a message whose sender's previous message was in `term`, and updates `term`.
@@ -185,7 +182,7 @@ pub struct Inbound {
     /// The nodes in the remote process's latest hello.
     senders: BTreeMap<(GroupId, NodeId), Sender>,
     /// The process, as of the latest hello.
-    process: Process,
+    process: RemoteProcess,
 }
 
 /// A node in an admitted process.
@@ -213,7 +210,7 @@ impl Inbound {
     /// See [`Inbound::admit`].
     pub fn from_introduction(host: Arc<dyn Host>, introduction: &Introduction) -> Result<Inbound, Refusal> {
         let connection = next_connection();
-        let process = Process::new(&introduction.hello, &introduction.addresses);
+        let process = RemoteProcess::new(&introduction.hello, &introduction.addresses);
         let mut inbound = Inbound { host, connection, senders: BTreeMap::new(), process };
         inbound.announce(&introduction.hello)?;
         Ok(inbound)
@@ -231,7 +228,8 @@ impl Inbound {
     /// Returns either side's refusal.
     pub fn introduce(near: &dyn Host, far: &Arc<dyn Host>, peer: &Peer) -> Result<Inbound, Refusal> {
         let admitted = Inbound::from_introduction(far.clone(), &Introduction::from_host(near));
-        let inbound = admitted.inspect_err(|refusal| near.refused(peer.group, peer.id, refusal))?;
+        let inbound =
+            admitted.inspect_err(|refusal| near.refused(peer.group, peer.id, refusal, RefusalScope::Process))?;
         let theirs = Introduction::from_host(far.as_ref());
         check_introduction(near, &theirs)?;
         Hosted::of(&theirs.hello).expect(peer.group, peer.id, peer.incarnation)?;
@@ -243,7 +241,7 @@ impl Inbound {
     /// # Errors
     /// Returns the reason why the process is no longer admitted.
     pub fn announce(&mut self, hello: &Hello) -> Result<(), Refusal> {
-        let process = Process::new(hello, &self.process.addresses);
+        let process = RemoteProcess::new(hello, &self.process.addresses);
         check_process(self.host.as_ref(), hello, &process)?;
         let before = mem::take(&mut self.senders);
         let sender = |hello: &GroupHello| {
@@ -272,7 +270,7 @@ impl Inbound {
             return Err(FrameError::Receiver { group, node: message.to });
         };
         if sender.admitted_by != Some(generation) {
-            let admitted = admit(&*self.host, &sender.hello, &self.process);
+            let admitted = self.host.admit(&sender.hello, &self.process);
             admitted.map_err(|refusal| FrameError::Refused { group, node: message.from, refusal })?;
             sender.admitted_by = Some(generation);
         }
@@ -299,15 +297,22 @@ mod tests {
         fn hello(&self) -> Hello {
             self.0.lock().clone()
         }
-        fn hosts(&self, group: GroupId) -> Option<NodeId> {
-            self.hello().groups.iter().find(|hosted| hosted.group == group).map(|hosted| hosted.node)
+        fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+            self.hello().groups.iter().find(|hosted| hosted.group == group).map(|hosted| (hosted.node, 0))
         }
-        fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
+        fn admit(&self, theirs: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
             // Node 9 is not a member of any group.
             if theirs.node == NodeId(9) { Err(Refusal::Stranger { node: theirs.node }) } else { Ok(()) }
         }
         fn receive(&self, _: Vec<Frame>) {}
         fn unreachable(&self, _: GroupId, _: NodeId) {}
+        fn advertised(&self) -> Vec<Address> {
+            Vec::new()
+        }
+        fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+            Vec::new()
+        }
+        fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
         fn answer(&self, question: Bytes) -> Bytes {
             question
         }
@@ -390,17 +395,23 @@ mod tests {
         fn hello(&self) -> Hello {
             self.0.hello()
         }
-        fn hosts(&self, group: GroupId) -> Option<NodeId> {
-            self.0.hosts(group)
+        fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+            self.0.replica(group)
         }
-        fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-            self.0.admit(theirs)
-        }
-        fn admit_format(&self, _: &GroupHello, format_max: u32) -> Result<(), Refusal> {
+        fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+            self.0.admit(theirs, process)?;
+            let format_max = process.features.format_max;
             if format_max >= 2 { Ok(()) } else { Err(Refusal::unsupported_format(2, format_max)) }
         }
         fn receive(&self, _: Vec<Frame>) {}
         fn unreachable(&self, _: GroupId, _: NodeId) {}
+        fn advertised(&self) -> Vec<Address> {
+            Vec::new()
+        }
+        fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+            Vec::new()
+        }
+        fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
         fn answer(&self, question: Bytes) -> Bytes {
             question
         }
@@ -428,18 +439,23 @@ mod tests {
         fn hello(&self) -> Hello {
             self.0.hello()
         }
-        fn hosts(&self, group: GroupId) -> Option<NodeId> {
-            self.0.hosts(group)
+        fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+            self.0.replica(group)
         }
-        fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-            self.0.admit(theirs)
-        }
-        fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
-            self.1.lock().push(addresses.to_vec());
-            if boot_nonce == 1 { Ok(()) } else { Err(Refusal::Copied { node: theirs.node }) }
+        fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+            self.0.admit(theirs, process)?;
+            self.1.lock().push(process.addresses.clone());
+            if process.boot_nonce == 1 { Ok(()) } else { Err(Refusal::Copied { node: theirs.node }) }
         }
         fn receive(&self, _: Vec<Frame>) {}
         fn unreachable(&self, _: GroupId, _: NodeId) {}
+        fn advertised(&self) -> Vec<Address> {
+            Vec::new()
+        }
+        fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+            Vec::new()
+        }
+        fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
         fn answer(&self, question: Bytes) -> Bytes {
             question
         }

@@ -32,7 +32,6 @@ mod address;
 mod address_parse;
 mod admission;
 pub mod codec;
-mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod datagram;
@@ -49,7 +48,7 @@ pub mod tls;
 mod traits;
 
 pub use address::{Address, AddressError, Route};
-pub use admission::{FrameError, Hosted, Inbound, check_hello, check_introduction};
+pub use admission::{FrameError, Hosted, Inbound, RemoteProcess, check_hello, check_introduction};
 pub use fault::{Fault, FaultCounters, LogLimit};
 pub use frame::{Frame, Peer};
 pub use hello::{Features, GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal};
@@ -57,4 +56,4 @@ pub use message_check::{Impossible, check_message};
 #[doc(hidden)]
 pub use network::{Network, network};
 pub use peer_table::PeerTable;
-pub use traits::{Host, PeerStats, Sent, Transport, TransportError};
+pub use traits::{Host, PeerStats, RefusalScope, Sent, Transport, TransportError};

@@ -6,10 +6,21 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 
-use crate::{Address, Features, Frame, GroupHello, Hello, Peer, Refusal};
+use crate::{Address, Frame, GroupHello, Hello, Peer, Refusal, RemoteProcess};
+
+/// The part of a process that a peer has refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalScope {
+    /// The whole process, so the reason may concern another group.
+    Process,
+    /// The local node in one group.
+    Group,
+}
 
 /// The process that a transport serves. It introduces itself, admits remote processes and receives their frames.
 /// A transport calls these methods from its own tasks, so they must not block.
+///
+/// The two provided methods are only shortcuts, so a wrapper that omits them loses no feature.
 pub trait Host: Send + Sync + 'static {
     /// Returns this process's current hello, with all of its groups.
     fn hello(&self) -> Hello;
@@ -25,65 +36,25 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Returns the advertised addresses, which are sent in each [`Introduction`](crate::Introduction).
-    fn advertised(&self) -> Vec<Address> {
-        Vec::new()
-    }
-
-    /// Returns the local node for the group, if any.
-    fn hosts(&self, group: GroupId) -> Option<NodeId>;
+    fn advertised(&self) -> Vec<Address>;
 
     /// Returns the local node for the group and its generation. Called for frames in both directions.
     ///
     /// The generation must take a new value whenever the group restarts or its [`GroupHello`] changes, as it does when
-    /// the group receives its cluster ID. Both processes then check each other again. The default never changes it.
-    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
-        self.hosts(group).map(|node| (node, 0))
-    }
+    /// the group receives its cluster ID. Both processes then check each other again.
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)>;
 
     /// Decides whether a remote group may exchange messages with the same local group. Groups are checked separately,
-    /// so a process can be admitted for one and refused for another.
+    /// so a process can be admitted for one and refused for another. The check covers the cluster, the member's
+    /// identity, copies of its data directory and the cluster format.
     ///
     /// # Errors
     /// Returns the refusal. It is logged, and sent to the remote process.
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal>;
-
-    /// Checks whether the remote process is a member that has moved, or a copy. `boot_nonce` is generated at each
-    /// process start, and `addresses` are the addresses that it announces (version 0.1.0 announces none). Called after
-    /// [`admit`](Host::admit) has accepted the group.
-    ///
-    /// # Errors
-    /// Returns a refusal if another process has the node's identity, or if that has not been ruled out yet.
-    fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
-        let _ = (theirs, boot_nonce, addresses);
-        Ok(())
-    }
-
-    /// Decides whether a process that supports cluster formats up to `format_max` may take part in a group. Called with
-    /// the latest hello, after [`admit`](Host::admit) and [`admit_process`](Host::admit_process) have accepted the
-    /// group.
-    ///
-    /// # Errors
-    /// Returns a refusal if the cluster uses a later format.
-    fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        let _ = (theirs, format_max);
-        Ok(())
-    }
-
-    /// Like [`admit_format`](Host::admit_format), with all the features that the process announces. Transports call
-    /// this method, so a host that wraps another must forward it.
-    ///
-    /// # Errors
-    /// As for `admit_format`. No other feature is a reason for a refusal.
-    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
-        self.admit_format(theirs, features.format_max)
-    }
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal>;
 
     /// Returns a member's addresses, or none if the node is not a member or they are unknown. With TLS, the member's
     /// certificate must match a host in these addresses.
-    fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
-        let _ = (group, node);
-        Vec::new()
-    }
+    fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address>;
 
     /// Receives frames from one process, in order. The transport has verified that the process hosts each sender and
     /// that its group is admitted. The host may drop frames when it is full; Raft retransmits them.
@@ -97,15 +68,8 @@ pub trait Host: Send + Sync + 'static {
     /// Reports that a connection to a node was lost or could not be established.
     fn unreachable(&self, group: GroupId, peer: NodeId);
 
-    /// Reports that `peer`'s process refused this one as a whole, so the reason may concern another group.
-    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        let _ = (group, peer, refusal);
-    }
-
-    /// Reports that `peer` refused the local node in this specific group. The default calls [`refused`](Host::refused).
-    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        self.refused(group, peer, refusal);
-    }
+    /// Reports that `peer` refused this process, or its node in `group`.
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, scope: RefusalScope);
 
     /// Answers a request outside any group, as used to bootstrap or join a cluster. The host defines the encoding.
     /// Requests and responses are limited to 1 MiB.

@@ -24,11 +24,7 @@ struct Interface {
     connects: bool,
 }
 
-/// Messages whose oneofs were exhaustive in version 0.1.0, and so can never gain a variant.
-const EXHAUSTIVE: [&str; 4] = ["Op", "Call", "Answer", "Error"];
-
 /// Messages that need `Eq` and `Hash`, which prost does not derive for anything that contains a list of messages.
-/// Version 0.1.1 has both for the first two, which contain the others.
 const HASHABLE: [&str; 4] = ["Step", "StepResult", "Transaction", "RangePage"];
 
 const INTERFACES: [Interface; 3] = [
@@ -37,7 +33,6 @@ const INTERFACES: [Interface; 3] = [
         descriptors: Some("crates/proto/src/pb/client.binpb"),
         protos: &[
             "coracle/v1/kv.proto",
-            "coracle/v1/store.proto",
             "coracle/v1/cluster.proto",
             "coracle/v1/bootstrap.proto",
             "coracle/v1/metadata.proto",
@@ -48,7 +43,7 @@ const INTERFACES: [Interface; 3] = [
             "coracle/v1/verification.proto",
             "coracle/v1/typed.proto",
         ],
-        open: &["coracle/v1/kv.proto", "coracle/v1/store.proto", "coracle/v1/typed.proto"],
+        open: &["coracle/v1/kv.proto", "coracle/v1/typed.proto"],
         packages: &[],
         connects: true,
     },
@@ -105,8 +100,7 @@ impl Interface {
         let mut descriptors = protox::compile(self.protos, [root().join("proto")])?;
         let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::Bounded");
         let open = descriptors.file.iter().filter(|file| self.open.contains(&file.name()));
-        for message in open.flat_map(|file| &file.message_type).filter(|message| !EXHAUSTIVE.contains(&message.name()))
-        {
+        for message in open.flat_map(|file| &file.message_type) {
             builder = builder.enum_attribute(format!(".coracle.v1.{}", message.name()), "#[non_exhaustive]");
         }
         for message in HASHABLE {

@@ -15,7 +15,7 @@ use coracle::{
     client::Client,
     level::{
         Error, Level,
-        store::Kv,
+        store::KvExt,
         wire::{Op, Txn},
     },
 };

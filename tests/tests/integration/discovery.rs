@@ -108,7 +108,7 @@ fn c02_nodes_in_a_network_find_their_cluster_without_a_list_of_peers() {
     let folder = tempfile::tempdir().unwrap();
     let mut founders: Vec<Node> =
         (1..4).map(|number| bridge.node(number, folder.path(), "chat", &["--bootstrap-expect", "3"])).collect();
-    let mut other = bridge.node(9, folder.path(), "other", &["--founders", "1"]);
+    let mut other = bridge.node(9, folder.path(), "other", &["--bootstrap-expect", "1"]);
     founders.iter_mut().chain([&mut other]).for_each(Node::start);
     other.wait_for_log("has no data and no peers");
     run(&other, &["bootstrap", "--alone", "--timeout", "60s"]).unwrap();

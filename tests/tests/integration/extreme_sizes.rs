@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use coracle::{
     MemoryNetwork,
+    level::store::KvExt,
     level::{
         Error, Expiry, HandleOptions, Level, Step, Transaction,
         collections::{Ranked, Score},

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use coracle::{
     client::{
         Client, ClientOptions,
-        pb::{self, kv_client::KvClient},
-        status, wire,
+        pb::{self, key_value_store_client::KeyValueStoreClient},
+        status,
     },
     core::{ClusterId, GroupId, Incarnation, NodeId},
     level::{
         Error,
-        store::Kv,
+        store::KvExt,
         wire::{Op, Txn},
     },
     transport::{GroupHello, Hello, PROTOCOL_VERSION},
@@ -239,16 +239,19 @@ async fn p9_requests_with_too_many_items_are_rejected_before_they_take_memory() 
     let cluster = Cluster::with_nodes(1, &[]);
     // This client sends no pings. In a debug build on a busy machine, so many items would delay a ping until the
     // connection ends.
-    let mut client = KvClient::connect(format!("http://{}", cluster.endpoints())).await.unwrap();
-    let commit = |op, count| wire::commit_to_wire(Txn { ops: vec![op; count] }, None);
+    let mut client = KeyValueStoreClient::connect(format!("http://{}", cluster.endpoints())).await.unwrap();
+    let commit = |step, count| {
+        let transaction = pb::Transaction { then: vec![pb::Step { step: Some(step) }; count], ..Default::default() };
+        pb::TransactRequest { transaction: Some(transaction), idempotency_key: None, blind: true }
+    };
     // A large valid request first, so that the measured growth does not include the buffers of any large request.
-    let large = Op::Put { key: Bytes::from("key"), value: vec![b'v'; 1 << 20].into() };
-    client.commit(commit(large, 3)).await.unwrap();
+    let large = pb::step::Step::Put(pb::PutStep { key: "key".into(), value: vec![b'v'; 1 << 20].into(), expiry: None });
+    client.transact(commit(large, 3)).await.unwrap();
     let before = write_and_settle(&cluster, 0).await;
     let peak = cluster.nodes[0].peak_bytes();
     let limit = |name: &str, got: usize| Error::LimitExceeded { limit: name.to_owned(), max: 100_000, got: got as u64 };
-    let rejected = client.commit(commit(Op::Delete { key: Bytes::new() }, COUNT)).await.unwrap_err();
-    assert_eq!(status::to_error(&rejected), Some(limit("operations per request", COUNT)), "{rejected}");
+    let rejected = client.transact(commit(pb::step::Step::Delete(Bytes::new()), COUNT)).await.unwrap_err();
+    assert_eq!(status::to_error(&rejected), Some(limit("conditions and steps per request", COUNT)), "{rejected}");
     let keys = vec![Bytes::new(); 2 * COUNT];
     let rejections = [
         client.get_many(pb::GetManyRequest { at: None, keys: keys.clone() }).await.unwrap_err(),

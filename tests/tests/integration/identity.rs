@@ -6,7 +6,7 @@ use coracle::{
     StorageUrl,
     core::NodeId,
     level::{
-        store::{IdempotencyKey, Kv},
+        store::{IdempotencyKey, KvExt},
         wire::{Op, Txn},
     },
     open_store,

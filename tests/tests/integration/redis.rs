@@ -4,6 +4,7 @@ use std::fs::File;
 
 use coracle::{
     Recovery, StorageUrl, StoreOptions,
+    level::store::KvExt,
     level::{
         Prefix,
         wire::{Op, Txn},

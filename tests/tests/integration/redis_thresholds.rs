@@ -17,7 +17,7 @@ use coracle_tests::{
     cluster::Cluster,
     ports,
     release::{V0_1_3, V0_1_4},
-    scope::is_all_rounds_run,
+    scope::{is_all_rounds_run, skip},
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value};
@@ -158,9 +158,10 @@ fn many_small_collections_work_as_in_0_1_3_and_0_1_4() {
 
 #[test]
 fn large_elements_work_as_in_0_1_3_and_0_1_4() {
-    if is_long() {
-        in_each_mode(|mode| {
-            cases::around_the_read_limit(mode.has_history).flat_map(|case| compare(mode, &[case])).collect()
-        });
+    if !is_long() {
+        return skip("all-rounds", "set CORACLE_THRESHOLDS_FULL, as `cargo xtask soak` does");
     }
+    in_each_mode(|mode| {
+        cases::around_the_read_limit(mode.has_history).flat_map(|case| compare(mode, &[case])).collect()
+    });
 }

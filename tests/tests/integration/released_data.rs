@@ -39,7 +39,7 @@ use coracle::{
     level::{
         Error, Expiry, LeaseId, Level, Revision,
         machine::{LevelMachine, LevelOptions, read_backup},
-        store::{IdempotencyKey, Kv, SessionId, WriteRequest, WriteResponse},
+        store::{IdempotencyKey, KvExt, SessionId, WriteRequest, WriteResponse},
         wire::{Op, Query, Txn, decode_answer, encode_query},
     },
     open_store,

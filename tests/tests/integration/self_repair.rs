@@ -5,7 +5,10 @@ use std::{fs, io::Read, os::unix::fs::FileExt, path::Path};
 use bytes::Bytes;
 use coracle::{
     StoreOptions,
-    level::{Level, Prefix, ReadAt, store::Kv},
+    level::{
+        Level, Prefix, ReadAt,
+        store::{Kv, KvExt},
+    },
 };
 use coracle_tests::{
     cli::coracle,

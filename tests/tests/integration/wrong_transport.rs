@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 use coracle_transport::{
-    Address, Fault, FaultCounters, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Transport,
+    Address, Fault, FaultCounters, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, RefusalScope,
+    RemoteProcess, Transport,
 };
 use coracle_transport_grpc::{GrpcOptions, GrpcTransport};
 use coracle_transport_tcp::{TcpOptions, TcpTransport};
@@ -30,10 +31,10 @@ impl Host for TestHost {
         };
         Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups: vec![group] }
     }
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        (group == GROUP).then_some(self.node)
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        (group == GROUP).then_some((self.node, 0))
     }
-    fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
         Ok(())
     }
     fn receive(&self, frames: Vec<Frame>) {
@@ -42,6 +43,13 @@ impl Host for TestHost {
     fn unreachable(&self, _: GroupId, _: NodeId) {
         *self.lost.lock().unwrap() = true;
     }
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+    fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+        Vec::new()
+    }
+    fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
     fn answer(&self, question: Bytes) -> Bytes {
         question
     }

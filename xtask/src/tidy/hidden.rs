@@ -1,4 +1,4 @@
-//! Checks that no new item is hidden from the documentation outside `compat` and `internal` modules.
+//! Checks that no new item is hidden from the documentation outside `internal` modules.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use super::{Findings, read, tracked};
 
 /// The items that releases have hidden elsewhere, one `CRATE NAME` per line. This list must not grow.
 const RELEASED: &str = include_str!("released_hidden.txt");
-const MODULES: [&str; 2] = ["compat", "internal"];
+const MODULE: &str = "internal";
 const KEYWORDS: [&str; 11] =
     ["async", "const", "enum", "fn", "macro_rules", "mod", "pub", "struct", "trait", "type", "use"];
 
@@ -26,15 +26,15 @@ pub(super) fn check(findings: &mut Findings) -> Result<()> {
 /// Reports a file's hidden items, except for those that it finds in `allowed` and removes from there.
 fn new_items(file: &str, source: &str, allowed: &mut Vec<&str>) -> Vec<String> {
     let mut faults = Vec::new();
-    if Path::new(file).with_extension("").iter().any(|part| MODULES.iter().any(|module| part == *module)) {
+    if Path::new(file).with_extension("").iter().any(|part| part == MODULE) {
         return faults;
     }
     let package = file.split('/').nth(1).unwrap_or_default();
     for name in source.split("#[doc(hidden)]\n").skip(1).flat_map(declared_names) {
         if let Some(at) = allowed.iter().position(|entry| entry.split_once(' ') == Some((package, name))) {
             allowed.swap_remove(at);
-        } else if !MODULES.contains(&name) {
-            faults.push(format!("{file}: `{name}` is hidden; document it, or move it to `compat` or `internal`"));
+        } else if name != MODULE {
+            faults.push(format!("{file}: `{name}` is hidden; document it, or move it to `internal`"));
         }
     }
     faults
@@ -68,13 +68,13 @@ mod tests {
     }
 
     #[test]
-    fn only_released_items_and_two_modules_may_be_hidden() {
+    fn only_released_items_and_internal_modules_may_be_hidden() {
         let items = ["pub fn old() {}", "#[inline]\npub const fn new() {}", "pub mod internal {}"];
         let source = items.map(|item| format!("#[doc(hidden)]\n{item}\n")).concat();
         let mut allowed = vec!["core old", "node new"];
         let faults = new_items("crates/core/src/lib.rs", &source, &mut allowed);
         assert!(matches!(&faults[..], [fault] if fault.contains("`new`")), "{faults:?}");
         assert_eq!(allowed, ["node new"]);
-        assert!(new_items("crates/core/src/compat.rs", &source, &mut allowed).is_empty());
+        assert!(new_items("crates/core/src/internal.rs", &source, &mut allowed).is_empty());
     }
 }

@@ -100,9 +100,8 @@ fn lint_fault(package: &Value) -> Result<Option<String>> {
     let path = package["manifest_path"].as_str().unwrap_or_default();
     let manifest = fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
     let lints = manifest.split("[lints]").nth(1).map(|rest| rest.trim_start().starts_with("workspace = true"));
-    // These need unsafe code, unused code or unused dependencies, and a crate cannot inherit only some lints.
-    let has_own_lints =
-        ["coracle-server-sim", "coracle-compat", "coracle-dependencies"].iter().any(|name| package["name"] == *name);
+    // One needs unsafe code and the other unused dependencies, and a crate cannot inherit only some lints.
+    let has_own_lints = ["coracle-server-sim", "coracle-dependencies"].iter().any(|name| package["name"] == *name);
     let is_missing = lints != Some(true) && !has_own_lints;
     Ok(is_missing.then(|| format!("{path}: expected [lints] workspace = true")))
 }

@@ -1,32 +1,39 @@
-//! Checks docs/reference/nodejs.md: each of the older projects' features has a row, whose Coracle names exist.
+//! Checks docs/reference/nodejs.md: each of the older projects' features has a row, whose Coracle names a
+//! compiled test uses.
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
 
-use super::{Findings, read, tracked};
+use super::{Findings, read};
 
 const PAGE: &str = "docs/reference/nodejs.md";
 /// The features, with the same headings as the page.
 const LIST: &str = "xtask/src/tidy/older_features.txt";
+/// The test that uses the Coracle names.
+const TEST: &str = "crates/server/tests/integration/nodejs_names.rs";
 
 pub(super) fn check(findings: &mut Findings) -> Result<()> {
-    let faults = faults(&read(PAGE)?, &read(LIST)?, &words_in_code()?);
+    let faults = faults(&read(PAGE)?, &read(LIST)?, &names_in_code(&read(TEST)?));
     findings.faults.extend(faults.into_iter().map(|fault| format!("{PAGE}:{fault}")));
     Ok(())
 }
 
-/// Returns all words in the code of the crates. Tests do not count, since they also use the names of earlier releases.
-fn words_in_code() -> Result<BTreeSet<String>> {
-    let mut known = BTreeSet::new();
-    for file in tracked(&["crates/*/src/*.rs"])? {
-        known.extend(words(&read(&file)?).map(str::to_owned));
-    }
-    Ok(known)
+/// Returns the paths in `source`, such as `Node::id`, and also their single segments. Comments do not count.
+fn names_in_code(source: &str) -> BTreeSet<String> {
+    let paths = source.lines().filter_map(|line| line.split("//").next()).flat_map(paths);
+    paths.flat_map(|path| path.split("::").chain([path])).map(str::to_owned).collect()
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+/// Returns the identifiers and paths in code, outside of string literals.
+fn paths(code: &str) -> impl Iterator<Item = &str> {
+    let parts = code.split('"').step_by(2).flat_map(|it| it.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c)));
+    parts.map(|path| path.trim_matches(':')).filter(|path| !path.is_empty())
+}
+
+/// Returns the names that a cell uses, without the placeholders for arguments.
+fn names(cell: &str) -> impl Iterator<Item = &str> {
+    quoted(cell).flat_map(paths).filter(|name| !["n", "range"].contains(name))
 }
 
 /// Returns the names in backquotes.
@@ -56,7 +63,7 @@ fn faults(page: &str, list: &str, known: &BTreeSet<String>) -> Vec<String> {
         below_headings(list).map(|(_, headings, feature)| (headings, feature)).collect();
     for (number, headings, line) in below_headings(page) {
         let Some((features, row)) = line.strip_prefix("| ").and_then(|line| line.split_once(" | ")) else { continue };
-        let (names, difference) = row.split_once(" |").unwrap_or((row, ""));
+        let (equivalent, difference) = row.split_once(" |").unwrap_or((row, ""));
         if quoted(features).next().is_none() {
             // The head of a table.
             continue;
@@ -64,9 +71,9 @@ fn faults(page: &str, list: &str, known: &BTreeSet<String>) -> Vec<String> {
         for feature in quoted(features).filter(|feature| !missing.remove(&(headings, *feature))) {
             faults.push(format!("{number}: `{feature}` is a duplicate, or is not in {LIST}"));
         }
-        let unknown = quoted(names).flat_map(words).filter(|word| !known.contains(*word));
-        faults.extend(unknown.map(|word| format!("{number}: {word} does not exist in any crate")));
-        if quoted(names).next().is_none() && !difference.contains(char::is_alphabetic) {
+        let unknown = names(equivalent).filter(|name| !known.contains(*name));
+        faults.extend(unknown.map(|name| format!("{number}: {name} is not used in {TEST}")));
+        if quoted(equivalent).next().is_none() && !difference.contains(char::is_alphabetic) {
             faults.push(format!("{number}: expected the Coracle equivalent, or the reason there is none"));
         }
     }
@@ -87,7 +94,7 @@ mod tests {
         | `peers`, `two words` | `Builder::peers` | |\n### Events\n| `peers` | – | Not `built` yet. |\n";
 
     fn found(page: &str) -> Vec<String> {
-        let known = BTreeSet::from(["Builder", "peers"].map(str::to_owned));
+        let known = names_in_code("Builder::peers(Node::db) // Builder::db");
         faults(page, LIST, &known)
     }
 
@@ -103,7 +110,7 @@ mod tests {
             ("| `peers` | –", "| Peers | –", "1: `peers` has no row below \"raft\", \"Events\""),
             ("`two words`", "`two words`, `peers`", "8: `peers` is a duplicate"),
             ("`two words`", "`two words`, `three`", "8: `three` is a duplicate, or is not in"),
-            ("Builder::peers", "Builder::friends", "8: friends does not exist in any crate"),
+            ("Builder::peers", "Builder::db", "8: Builder::db is not used in"),
             ("Not `built` yet.", "", "10: expected the Coracle equivalent, or the reason"),
         ];
         for (old, new, expected) in wrong {

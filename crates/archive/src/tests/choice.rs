@@ -28,7 +28,7 @@ async fn c40_restore_takes_the_only_timeline_that_covers_its_target() {
     let at = |time| archive.replay(Until::Time(time));
     let before = now() - SECOND;
     let ([parent, restored], [early, during]) = side_by_side(&archive, true).await;
-    let [old, new] = [&parent, &restored].map(|node| node.raft_status().membership.cluster);
+    let [old, new] = [&parent, &restored].map(|node| node.group().raft_status().membership.cluster);
     parent.shutdown().await;
     let record = count(&restored, 400).await;
 

@@ -53,11 +53,11 @@ async fn c40_outage_is_reported_through_a_follower_and_moves_no_leadership() {
     let bucket = Bucket::default();
     let cluster = started(bucket.archive()).await;
     let follower = cluster.follower().await;
-    let term = cluster.node(follower).raft_status().term;
+    let term = cluster.node(follower).group().raft_status().term;
     bucket.set_down(true);
     count(&cluster.node(follower), 120).await;
     assert!(diagnosed(&cluster.node(follower)).await.contains("s behind: cannot write to the archive"));
-    assert_eq!(cluster.node(follower).raft_status().term, term);
+    assert_eq!(cluster.node(follower).group().raft_status().term, term);
 
     let restarted = cluster.restart(follower).await;
     sleep(2 * SECOND).await;
@@ -156,7 +156,10 @@ async fn c40_restored_cluster_archives_only_if_asked_and_names_its_parent() {
 
     archive.delete_timeline(expected.timeline).unwrap();
     assert!(
-        bucket.names("").iter().all(|name| name.starts_with(&restored.raft_status().membership.cluster.to_string()))
+        bucket
+            .names("")
+            .iter()
+            .all(|name| name.starts_with(&restored.group().raft_status().membership.cluster.to_string()))
     );
     assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 15);
 }
@@ -165,10 +168,10 @@ async fn c40_restored_cluster_archives_only_if_asked_and_names_its_parent() {
 async fn c40_record_is_no_membership_change_for_the_application() {
     let cluster = started(Bucket::default().archive()).await;
     let node = cluster.node(0);
-    let before = node.raft_status().membership_index;
+    let before = node.group().raft_status().membership_index;
     let mut events = node.observe(coracle::Detail::Changes);
     count(&node, 30).await;
-    assert!(node.raft_status().membership_index > before);
+    assert!(node.group().raft_status().membership_index > before);
     assert_eq!(tokio::time::timeout(SECOND, events.next()).await.ok().map(|event| format!("{event:?}")), None);
 }
 

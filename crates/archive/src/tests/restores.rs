@@ -166,7 +166,7 @@ async fn idle_cluster_uploads_less_than_one_object_a_minute() {
 async fn archive_does_not_keep_its_node_running() {
     let node = single(&memory_store()).archive(Bucket::default().archive()).build().await.unwrap();
     count(&node, 15).await;
-    let weak = node.downgrade();
+    let weak = node.group().downgrade();
     drop(node);
     sleep(2 * SECOND).await;
     assert!(weak.upgrade().is_none());

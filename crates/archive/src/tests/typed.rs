@@ -171,7 +171,7 @@ async fn external_state_is_restored() {
     let builder = |store| Node::builder().address("/memory/1").network(&MemoryNetwork::new()).store(store);
     let node = builder(memory_store()).state_machine(external().await).archive(bucket.archive()).build().await.unwrap();
     for amount in [1, 2] {
-        let index = Some(node.applied_index().next());
+        let index = Some(node.group().applied_index().next());
         node.typed::<TypedExternal<Counter>>().unwrap().propose(amount).await.unwrap();
         until("the command is archived", || node.archive_status().and_then(|it| it.restorable) >= index).await;
     }

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use coracle_client::{
     ClientOptions,
     pb::{
-        self, Consistency, ReadAt, StatusRequest, cluster_client::ClusterClient, condition, kv_client::KvClient, op,
-        step, store_client::StoreClient, update_request::Update, update_response::Updated, watch_event::Event,
+        self, Consistency, ReadAt, StatusRequest, cluster_client::ClusterClient, condition,
+        key_value_store_client::KeyValueStoreClient, step, watch_event::Event,
     },
 };
 use coracle_level::{
-    store::Kv,
+    store::KvExt,
     wire::{Op, Txn},
 };
 use tonic::{Streaming, transport::Channel};
@@ -22,20 +22,17 @@ use super::Failure;
 /// A client of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    kv: KvClient<Channel>,
-    store: StoreClient<Channel>,
+    kv: KeyValueStoreClient<Channel>,
     cluster: ClusterClient<Channel>,
 }
 
 impl Client {
     pub(crate) fn new(channel: Channel) -> Client {
-        let (kv, store) = (KvClient::new(channel.clone()), StoreClient::new(channel.clone()));
-        Client { kv, store, cluster: ClusterClient::new(channel) }
+        Client { kv: KeyValueStoreClient::new(channel.clone()), cluster: ClusterClient::new(channel) }
     }
 
     pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        let put = pb::Op { op: Some(op::Op::Put(pb::Put { key, value })) };
-        self.kv.commit(pb::CommitRequest { ops: vec![put], once: None }).await?;
+        self.kv.put(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await?;
         Ok(())
     }
 
@@ -44,30 +41,25 @@ impl Client {
         let exists = pb::Condition { condition: Some(condition::Condition::Exists(key.clone())) };
         let put = pb::Step { step: Some(step::Step::Put(pb::PutStep { key, value, expiry: None })) };
         let transaction = pb::Transaction { conditions: vec![exists], then: vec![put], otherwise: Vec::new() };
-        match self.update(Update::Transaction(transaction)).await? {
-            Some(Updated::Transaction(outcome)) if outcome.held => Ok(()),
-            _ => Err("a conditional put failed".into()),
+        let request = pb::TransactRequest { transaction: Some(transaction), ..pb::TransactRequest::default() };
+        if self.kv.transact(request).await?.into_inner().succeeded {
+            Ok(())
+        } else {
+            Err("a conditional put failed".into())
         }
     }
 
     /// Grants a lease, and returns its ID.
     pub(crate) async fn grant(&mut self, ttl: Duration) -> Result<u64, Failure> {
-        match self.update(Update::Grant(pb::GrantLease { ttl_ms: ttl.as_millis() as u64 })).await? {
-            Some(Updated::Granted(lease)) => Ok(lease),
-            _ => Err("a lease was not granted".into()),
-        }
+        let request = pb::GrantLeaseRequest { ttl_ms: ttl.as_millis() as u64, ..pb::GrantLeaseRequest::default() };
+        Ok(self.kv.grant_lease(request).await?.into_inner().lease)
     }
 
     /// Renews leases with one request. Returns an error if one does not exist.
     pub(crate) async fn renew(&mut self, leases: &[u64]) -> Result<(), Failure> {
-        match self.update(Update::KeepAlive(pb::KeepAlive { leases: leases.to_vec() })).await? {
-            Some(Updated::KeptAlive(kept)) if kept.renewed == vec![true; leases.len()] => Ok(()),
-            _ => Err("a lease was not renewed".into()),
-        }
-    }
-
-    async fn update(&mut self, update: Update) -> Result<Option<Updated>, Failure> {
-        Ok(self.store.update(pb::UpdateRequest { once: None, update: Some(update) }).await?.into_inner().updated)
+        let request = pb::RenewLeasesRequest { leases: leases.to_vec(), idempotency_key: None };
+        let renewed = self.kv.renew_leases(request).await?.into_inner().renewed;
+        if renewed == vec![true; leases.len()] { Ok(()) } else { Err("a lease was not renewed".into()) }
     }
 
     /// Opens a stream with a watch for each upper bound. `None` stands for all keys. Returns when they have begun.
@@ -80,7 +72,7 @@ impl Client {
         };
         let open = (1..).zip(ends).map(watch).collect();
         let request = tokio_stream::once(pb::WatchManyRequest { open, close: Vec::new() });
-        let mut events = Events(self.store.watch_many(request).await?.into_inner());
+        let mut events = Events(self.kv.watch_many(request).await?.into_inner());
         let mut begun = HashSet::new();
         while begun.len() < ends.len() {
             // The first event of a watch reports its beginning.

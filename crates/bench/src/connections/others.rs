@@ -284,7 +284,7 @@ mod tests {
         }
 
         fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-            let is_read = request.uri().path() == "/coracle.v1.Kv/GetMany";
+            let is_read = request.uri().path() == "/coracle.v1.KeyValueStore/GetMany";
             ready(Ok(http::Response::new(if is_read { Body::new("answer".to_owned()) } else { Body::empty() })))
         }
     }

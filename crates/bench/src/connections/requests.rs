@@ -43,8 +43,8 @@ impl Port {
     pub(super) fn put(self, key: &'static [u8], value: Bytes) -> Vec<u8> {
         match self {
             Port::Grpc => {
-                let put = pb::Op { op: Some(pb::op::Op::Put(pb::Put { key: Bytes::from_static(key), value })) };
-                call(1, COMMIT, &pb::CommitRequest { ops: vec![put], once: None }.encode_to_vec())
+                let put = pb::PutRequest { key: Bytes::from_static(key), value, ..pb::PutRequest::default() };
+                call(1, PUT, &put.encode_to_vec())
             }
             Port::Redis => command(&[b"SET", key, &value]),
         }
@@ -68,7 +68,7 @@ impl Port {
             }
             // Lengths of 16 MiB for a frame, and of 4 GiB for a message.
             (Port::Grpc, 5) => [&[0xff, 0xff, 0xff, DATA, 0, 0, 0, 0, 1][..], &[0; 64]].concat(),
-            (Port::Grpc, _) => [headers(first, COMMIT), frame(DATA, 0, first, &[0, 0xff, 0xff, 0xff, 0xff])].concat(),
+            (Port::Grpc, _) => [headers(first, PUT), frame(DATA, 0, first, &[0, 0xff, 0xff, 0xff, 0xff])].concat(),
             (Port::Redis, 1) => b"*1\r\n:5\r\n".to_vec(),
             (Port::Redis, 2) => b"SET \"a\n".to_vec(),
             (Port::Redis, 3) => b"NONSENSE\r\n".repeat(CANCELLED as usize),
@@ -115,8 +115,8 @@ const END_HEADERS: u8 = 4;
 /// Error code of a cancelled request.
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 
-const COMMIT: &str = "/coracle.v1.Kv/Commit";
-const GET_MANY: &str = "/coracle.v1.Kv/GetMany";
+const PUT: &str = "/coracle.v1.KeyValueStore/Put";
+const GET_MANY: &str = "/coracle.v1.KeyValueStore/GetMany";
 
 /// Encodes a frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {

@@ -18,7 +18,7 @@ use coracle::{
     storage::{InMemory, Machine},
     transport::Address,
 };
-use coracle_node::{BootstrapMode, Groups, Node, ProcessOptions};
+use coracle_node::{BootstrapMode, Group, Groups, ProcessOptions};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -68,7 +68,7 @@ pub(super) struct Counted {
 pub(super) struct Cluster {
     processes: Vec<Groups>,
     /// Nodes of each group.
-    groups: Vec<Vec<Node>>,
+    groups: Vec<Vec<Group>>,
     writes: Vec<Arc<Writes>>,
     operations: Arc<AtomicU64>,
     /// Dropped last, which deletes the data.
@@ -129,7 +129,7 @@ impl Cluster {
     }
 }
 
-async fn start_groups(processes: &[Groups], groups: usize) -> Result<Vec<Vec<Node>>, Failure> {
+async fn start_groups(processes: &[Groups], groups: usize) -> Result<Vec<Vec<Group>>, Failure> {
     let mut starting = JoinSet::new();
     for number in 0..groups {
         let processes = processes.to_vec();
@@ -139,7 +139,7 @@ async fn start_groups(processes: &[Groups], groups: usize) -> Result<Vec<Vec<Nod
     started
 }
 
-async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Node>, Failure> {
+async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Group>, Failure> {
     let mut starting = JoinSet::new();
     for process in processes {
         let process = process.clone();
@@ -147,7 +147,7 @@ async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Node>, Fai
         options.founding = BootstrapMode::Peers((1..=3).map(Address::memory).collect());
         starting.spawn(async move { process.start(options, Box::new(InMemory::new(Sum::default()).inline())).await });
     }
-    let started: Result<Vec<Node>, _> = starting.join_all().await.into_iter().collect();
+    let started: Result<Vec<Group>, _> = starting.join_all().await.into_iter().collect();
     let nodes = started?;
     for node in &nodes {
         node.wait_for_leader(DEADLINE).await.ok_or("no leader was elected in time")?;
@@ -156,7 +156,7 @@ async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Node>, Fai
 }
 
 /// Runs a client of a group. It sends one proposal at a time to the present leader.
-async fn propose(nodes: &[Node], stop: &AtomicBool, operations: &AtomicU64) -> Result<(), RequestError> {
+async fn propose(nodes: &[Group], stop: &AtomicBool, operations: &AtomicU64) -> Result<(), RequestError> {
     let command = Bytes::from(vec![b'x'; 100]);
     let mut node = leader(nodes);
     while !stop.load(Relaxed) {
@@ -173,7 +173,7 @@ async fn propose(nodes: &[Node], stop: &AtomicBool, operations: &AtomicU64) -> R
     Ok(())
 }
 
-fn leader(nodes: &[Node]) -> &Node {
+fn leader(nodes: &[Group]) -> &Group {
     let id = nodes[0].status().leader.unwrap_or(NodeId(0));
     nodes.iter().find(|node| node.id() == id).unwrap_or(&nodes[0])
 }

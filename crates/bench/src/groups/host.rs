@@ -50,9 +50,9 @@ fn serve(Options { address, dir, groups: count }: Options) -> Result<(), Failure
             }
             Some("census") => {
                 let nodes: Vec<Node> = (1..=count).filter_map(|number| groups.get(number)).collect();
-                let led = nodes.iter().filter(|node| node.raft_status().leader == Some(node.id())).count();
-                let awake = nodes.iter().filter(|node| !node.is_hibernating()).count();
-                let terms: u64 = nodes.iter().map(|node| node.raft_status().term.0).sum();
+                let led = nodes.iter().filter(|node| node.group().raft_status().leader == Some(node.id())).count();
+                let awake = nodes.iter().filter(|node| !node.group().is_hibernating()).count();
+                let terms: u64 = nodes.iter().map(|node| node.group().raft_status().term.0).sum();
                 println!("{led} {awake} {terms}");
             }
             Some("usage") => println!("{} {}", ProcessTime::now().as_duration().as_micros(), resident_kib()?),

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_node::{BootstrapMode, Node, NodeOptions};
+use coracle_node::{BootstrapMode, Group, NodeOptions};
 use coracle_storage::{InMemory, Machine};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Address;
@@ -41,13 +41,13 @@ impl Machine for Sum {
 
 /// Three nodes of Coracle.
 pub(super) struct Ours {
-    nodes: Vec<Node>,
+    nodes: Vec<Group>,
     /// Node to which clients send their proposals.
-    leader: Node,
+    leader: Group,
 }
 
 impl Subject for Ours {
-    type Client = Node;
+    type Client = Group;
 
     async fn start(settings: &Settings) -> Result<Ours, Failure> {
         let network = MemoryNetwork::new();
@@ -56,10 +56,10 @@ impl Subject for Ours {
             let options = options(settings, at);
             let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(network.transport()));
             starting.spawn(async move {
-                Node::start(options, store, transport, Box::new(InMemory::new(Sum::default()).inline())).await
+                Group::start(options, store, transport, Box::new(InMemory::new(Sum::default()).inline())).await
             });
         }
-        let nodes: Result<Vec<Node>, _> = starting.join_all().await.into_iter().collect();
+        let nodes: Result<Vec<Group>, _> = starting.join_all().await.into_iter().collect();
         let nodes = nodes?;
         let elected = nodes[0].wait_for_leader(DEADLINE).await.ok_or("no leader was elected in time")?;
         let leader =
@@ -67,11 +67,11 @@ impl Subject for Ours {
         Ok(Ours { nodes, leader })
     }
 
-    fn client(&self) -> Node {
+    fn client(&self) -> Group {
         self.leader.clone()
     }
 
-    async fn request(client: &Node, command: Bytes) -> Result<(), Failure> {
+    async fn request(client: &Group, command: Bytes) -> Result<(), Failure> {
         client.propose(command).await?;
         Ok(())
     }

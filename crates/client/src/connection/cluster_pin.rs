@@ -18,9 +18,6 @@ use tonic::{
 pub const CLUSTER_ID_HEADER: &str = "coracle-cluster-id";
 
 /// The gRPC metadata key for the largest response that a client accepts, in bytes.
-///
-/// It also requests [standard error details](crate::status::to_standard). Except on `KeyValueStore`, nodes treat a
-/// tonic client that omits it as version 0.1.0.
 pub const ANSWER_BYTES_HEADER: &str = "coracle-answer-bytes-max";
 
 /// The gRPC metadata key for the client's credentials.

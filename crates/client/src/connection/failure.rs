@@ -72,7 +72,7 @@ impl Failure {
         }
         match status.code() {
             Code::Unimplemented => Failure::Error(Error::Protocol(format!(
-                "the server does not support this call; check that this is a Coracle node's client address ({})",
+                "the server does not support this call; check that this is a Coracle node's client address, and its version ({})",
                 status.message()
             ))),
             // A request or response exceeds a limit, and would do so again.

@@ -1,7 +1,6 @@
 //! Connection to one node.
 
 pub(crate) mod cluster_pin;
-mod compat;
 pub(crate) mod connector;
 mod contact;
 pub(crate) mod failure;
@@ -25,10 +24,9 @@ use tonic::{Status, service::interceptor::InterceptedService, transport::Channel
 
 use self::{
     cluster_pin::ClusterPin,
-    compat::Rejection,
     connector::{Connector, Origin},
     contact::Contact,
-    failure::{AttemptResult, Failure, RpcResult, is_unsupported},
+    failure::{AttemptResult, Failure, RpcResult},
     pipeline::{ANSWERS_BYTES_MAX, Pipeline},
     watch_connections::{WatchConnections, WatchStream},
     watch_many::{SharedWatch, SharedWatches},
@@ -68,8 +66,6 @@ pub(crate) struct Endpoint {
     pub(crate) typed_pipeline: Pipeline<TypedMachineClient<ClusterChannel>>,
     shared_watches: SharedWatches,
     watches: WatchConnections,
-    /// Shared with `pipeline` and `shared_watches`, so that one rejected request is enough.
-    rejection: Rejection,
     message_bytes_max: usize,
 }
 
@@ -113,21 +109,18 @@ impl Endpoint {
         let calls = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(answers_max);
         // Watches get their own connection, so that a burst of changes does not delay other calls.
         let watches = KeyValueStoreClient::new(connector.channel());
-        let rejection = Rejection::default();
         Ok(Endpoint {
             address,
             node_id: AtomicU64::new(0),
             contact: Contact::default(),
-            pipeline: Pipeline::new(calls.max_encoding_message_size(max), max, rejection.clone()),
+            pipeline: Pipeline::new(calls.max_encoding_message_size(max), max),
             #[cfg(feature = "typed")]
             typed_pipeline: Pipeline::new(
                 TypedMachineClient::new(channel.clone()).max_decoding_message_size(answers_max),
                 max,
-                Rejection::default(),
             ),
             channel,
-            shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max), rejection.clone()),
-            rejection,
+            shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max)),
             watches: WatchConnections::new(connector.clone(), answers_max),
             connector,
             message_bytes_max: max,
@@ -167,19 +160,7 @@ impl Endpoint {
             return Ok(wire::response_from_wire(request, response)?);
         }
         // Boxed, so that the unary request's state does not enlarge every call's future.
-        Box::pin(self.unary_call(request)).await
-    }
-
-    async fn unary_call(&self, request: &Request) -> AttemptResult<Answer> {
-        // Newer calls always try `KeyValueStore`, because the node may have been upgraded since.
-        if !(self.rejection.is_recent() && compat::supports(request)) {
-            match unary::send(self.key_value_store(), request).await {
-                // Any other failure may follow a write that was applied, so only this one permits a second request.
-                Err(status) if is_unsupported(&status) => self.rejection.record(),
-                result => return Ok(result??),
-            }
-        }
-        compat::send(self, request).await
+        Ok(Box::pin(unary::send(self.key_value_store(), request)).await??)
     }
 
     /// Applies the client's size limit to a pipelined response, as tonic does to a unary one.
@@ -198,7 +179,7 @@ impl Endpoint {
     pub(crate) async fn watch(&self, request: pb::WatchRequest) -> AttemptResult<Messages> {
         Ok(match self.shared_watches.open(&request).await {
             Some(watch) => Messages::Shared(watch),
-            None => Messages::Single(Box::new(self.watches.open(request).await.map_err(compat::explain_unsupported)?)),
+            None => Messages::Single(Box::new(self.watches.open(request).await?)),
         })
     }
 }

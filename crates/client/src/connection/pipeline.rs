@@ -24,10 +24,7 @@ use tokio_stream::Stream;
 use tonic::{Code, Status};
 
 use self::services::Service;
-use super::{
-    compat::Rejection,
-    failure::{AttemptResult, Failure, is_unsupported},
-};
+use super::failure::{AttemptResult, Failure, is_unsupported};
 use crate::status;
 
 /// Maximum call size on the stream. Larger calls would delay the others, so they become unary requests.
@@ -55,10 +52,27 @@ pub(crate) struct Pipeline<S: Service> {
     stream: Mutex<Option<Arc<CallStream<S>>>>,
 }
 
+/// The last time at which a node or a proxy rejected the stream as unsupported. Clones share it.
+#[derive(Clone, Debug, Default)]
+struct Rejection(Arc<Mutex<Option<tokio::time::Instant>>>);
+
+impl Rejection {
+    /// Time after which the stream is tried again, in case the node has been upgraded.
+    const LIFETIME: std::time::Duration = std::time::Duration::from_secs(60);
+
+    fn record(&self) {
+        *self.0.lock() = Some(tokio::time::Instant::now());
+    }
+
+    fn is_recent(&self) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < Self::LIFETIME)
+    }
+}
+
 impl<S: Service> Pipeline<S> {
     /// Returns a closed stream. `service` must accept answers of at least [`ANSWERS_BYTES_MAX`].
-    pub(super) fn new(service: S, message_bytes_max: usize, rejection: Rejection) -> Pipeline<S> {
-        Pipeline { service, message_bytes_max, rejection, stream: Mutex::default() }
+    pub(super) fn new(service: S, message_bytes_max: usize) -> Pipeline<S> {
+        Pipeline { service, message_bytes_max, rejection: Rejection::default(), stream: Mutex::default() }
     }
 
     /// Sends a call on the stream and returns its response. `None` means that it had no effect and must be sent as a

@@ -13,11 +13,7 @@ use parking_lot::Mutex;
 use tokio_stream::Stream;
 use tonic::Streaming;
 
-use super::{
-    ClusterChannel, compat,
-    connector::Connector,
-    failure::{RpcResult, is_unsupported},
-};
+use super::{ClusterChannel, connector::Connector, failure::RpcResult};
 use crate::pb::{self, key_value_store_client::KeyValueStoreClient};
 
 /// Maximum number of watches on a connection. Nodes permit 1,024 streams.
@@ -56,13 +52,9 @@ impl WatchConnections {
 
     /// Opens a watch. Must be called within a tokio runtime.
     pub(crate) async fn open(&self, request: pb::WatchRequest) -> RpcResult<WatchStream> {
-        let (WatchConnection { channel, place }, max) = (self.choose(), self.message_bytes_max);
-        let mut stub = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(max);
-        let response = match stub.watch(request.clone()).await {
-            Err(status) if is_unsupported(&status) => compat::watch(channel, max, request).await,
-            response => response,
-        };
-        Ok(WatchStream { responses: response?.into_inner(), _place: place })
+        let WatchConnection { channel, place } = self.choose();
+        let mut stub = KeyValueStoreClient::new(channel).max_decoding_message_size(self.message_bytes_max);
+        Ok(WatchStream { responses: stub.watch(request).await?.into_inner(), _place: place })
     }
 
     /// Returns the first connection with room for another watch.

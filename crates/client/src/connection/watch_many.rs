@@ -22,11 +22,7 @@ use tokio::task;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use super::{
-    ClusterChannel,
-    compat::Rejection,
-    failure::{RpcResult, is_unsupported},
-};
+use super::{ClusterChannel, failure::RpcResult};
 use crate::{
     pb::{self, change::Change, key_value_store_client::KeyValueStoreClient, watch_event::Event},
     status,
@@ -49,14 +45,13 @@ const COPIED_BYTES_MAX: usize = 4 << 10;
 /// Opens watches on one node. Their shared stream opens with the first watch, and reopens after it breaks.
 pub(super) struct SharedWatches {
     stub: KeyValueStoreClient<ClusterChannel>,
-    rejection: Rejection,
     stream: Mutex<Option<Arc<WatchSet>>>,
 }
 
 impl SharedWatches {
     /// Returns a closed stream.
-    pub(super) fn new(stub: KeyValueStoreClient<ClusterChannel>, rejection: Rejection) -> SharedWatches {
-        SharedWatches { stub, rejection, stream: Mutex::default() }
+    pub(super) fn new(stub: KeyValueStoreClient<ClusterChannel>) -> SharedWatches {
+        SharedWatches { stub, stream: Mutex::default() }
     }
 
     /// Opens a watch. Returns `None` if it needs a stream of its own. Must be called within a tokio runtime.
@@ -64,22 +59,16 @@ impl SharedWatches {
         if request.encoded_len() > REQUEST_BYTES_MAX {
             return None;
         }
-        let watch = self.stream()?.add(request.clone())?;
-        if poll_fn(|cx| watch.poll_supported(cx)).await {
-            return Some(watch);
-        }
-        self.rejection.record();
-        None
+        let watch = self.stream().add(request.clone())?;
+        poll_fn(|cx| watch.poll_opened(cx)).await;
+        Some(watch)
     }
 
-    /// Returns the open stream, or opens one. Returns `None` if the node does not support it.
-    fn stream(&self) -> Option<Arc<WatchSet>> {
+    /// Returns the open stream, or opens one.
+    fn stream(&self) -> Arc<WatchSet> {
         let mut current = self.stream.lock();
         if let Some(stream) = current.as_ref().filter(|stream| !stream.watches.lock().is_closed) {
-            return Some(Arc::clone(stream));
-        }
-        if self.rejection.is_recent() {
-            return None;
+            return Arc::clone(stream);
         }
         let stream = Arc::new(WatchSet::default());
         *current = Some(Arc::clone(&stream));
@@ -89,7 +78,7 @@ impl SharedWatches {
             let end = reader.run(stub).await;
             reader.0.finish(&end);
         });
-        Some(stream)
+        stream
     }
 }
 
@@ -107,8 +96,6 @@ enum End {
     Failed(Status),
     /// The consumer was too slow.
     Paused,
-    /// The node does not support shared watch streams.
-    Unsupported,
 }
 
 /// Reads a stream. Watches may belong to other runtimes, so they also close if this is dropped with its runtime.
@@ -119,7 +106,6 @@ impl Reader {
     async fn run(&self, mut stub: KeyValueStoreClient<ClusterChannel>) -> End {
         let mut responses = match stub.watch_many(Requests(Arc::clone(&self.0))).await {
             Ok(response) => response.into_inner(),
-            Err(status) if is_unsupported(&status) => return End::Unsupported,
             Err(status) => return End::Failed(status),
         };
         loop {
@@ -303,15 +289,15 @@ pub(crate) struct SharedWatch {
 }
 
 impl SharedWatch {
-    /// Waits for the first event, or for the watch to close. Returns whether the node supports the stream.
-    fn poll_supported(&self, cx: &Context<'_>) -> Poll<bool> {
+    /// Waits for the first event, or for the watch to close.
+    fn poll_opened(&self, cx: &Context<'_>) -> Poll<()> {
         let mut watches = self.set.watches.lock();
         match watches.open.get_mut(&self.number) {
             Some(Received { entries, end: None, waker, .. }) if entries.is_empty() => {
                 *waker = Some(cx.waker().clone());
                 Poll::Pending
             }
-            received => Poll::Ready(received.is_none_or(|watch| !matches!(watch.end, Some(End::Unsupported)))),
+            _ => Poll::Ready(()),
         }
     }
 
@@ -332,9 +318,6 @@ impl SharedWatch {
             }
             Some(End::Paused) => Poll::Ready(Ok(None)),
             Some(End::Failed(status)) => Poll::Ready(Err(status.clone())),
-            Some(End::Unsupported) => {
-                Poll::Ready(Err(Status::unimplemented("the node does not support multiplexed watches")))
-            }
         }
     }
 }

@@ -15,7 +15,7 @@ use coracle_level::{
 };
 
 use super::*;
-use crate::pb::{lookup_request::Lookup as PbLookup, pipeline_call::Request, update_request::Update as PbUpdate};
+use crate::pb::pipeline_call::Request;
 
 fn assert_call_survives(call: Call) {
     assert_eq!(request_from_wire(request_to_wire(call.clone()).unwrap()), Ok(call));
@@ -72,8 +72,7 @@ fn updates_survive_conversion() {
         (WriteRequest::Pin { hold, revision: Some(Revision(7)) }, None),
         (WriteRequest::Unpin(Revision(7)), None),
     ] {
-        assert_call_survives(Call::Update { update: update.clone(), once });
-        assert_eq!(update_from_wire(update_to_wire(update.clone(), once)), Ok((update, once)));
+        assert_call_survives(Call::Update { update, once });
     }
 }
 
@@ -97,9 +96,8 @@ fn procedures_have_no_wire_form() {
         WriteRequest::Signal(key("s")),
         WriteRequest::Transaction(try_increment),
     ] {
-        let sent = request_to_wire(Call::Update { update: update.clone(), once: None }).and_then(request_from_wire);
+        let sent = request_to_wire(Call::Update { update, once: None }).and_then(request_from_wire);
         assert!(matches!(sent, Err(coracle_level::Error::Unsupported(_))), "{sent:?}");
-        assert!(update_from_wire(update_to_wire(update, None)).is_err());
     }
 }
 
@@ -121,8 +119,7 @@ fn results_of_updates_survive_conversion() {
         WriteResponse::Unpinned,
     ] {
         let update = WriteRequest::Transaction(transaction());
-        assert_answer_survives(Call::Update { update, once: None }, Answer::Updated(updated.clone()));
-        assert_eq!(updated_from_wire(updated_to_wire(updated.clone())), Ok(updated));
+        assert_answer_survives(Call::Update { update, once: None }, Answer::Updated(updated));
     }
 }
 
@@ -138,8 +135,7 @@ fn lookups_and_their_results_survive_conversion() {
         open.clone(),
     ] {
         let at = ReadAt::Revision(Revision(2));
-        assert_call_survives(Call::Lookup { at, lookup: lookup.clone() });
-        assert_eq!(lookup_from_wire(lookup_to_wire(at, lookup.clone()).unwrap()), Ok((at, lookup)));
+        assert_call_survives(Call::Lookup { at, lookup });
     }
     let status = LeaseStatus { ttl: Duration::from_secs(2), remaining: Duration::from_millis(3), keys: vec![key("a")] };
     for value in [
@@ -150,8 +146,7 @@ fn lookups_and_their_results_survive_conversion() {
         ReadResponse::Opened(ScanPage { entries: vec![(key("a"), key("b"))], more: true }),
     ] {
         let read = Versioned { value, revision: Revision(6) };
-        assert_answer_survives(Call::Lookup { at: ReadAt::Stale, lookup: open.clone() }, Answer::Found(read.clone()));
-        assert_eq!(found_from_wire(found_to_wire(read.clone())), Ok(read));
+        assert_answer_survives(Call::Lookup { at: ReadAt::Stale, lookup: open.clone() }, Answer::Found(read));
     }
 }
 
@@ -173,25 +168,11 @@ fn watches_and_changes_survive_conversion() {
 
 #[test]
 fn unknown_kinds_are_errors_that_state_the_effect() {
-    let request = pb::UpdateRequest::default();
-    assert!(matches!(update_from_wire(request), Err(Error::Unsupported(why)) if why.contains("update")));
-    let transaction = pb::Transaction { then: vec![pb::Step::default()], ..Default::default() };
-    let request = pb::UpdateRequest { once: None, update: Some(PbUpdate::Transaction(transaction)) };
-    assert!(matches!(update_from_wire(request), Err(Error::Unsupported(why)) if why.contains("step")));
-    assert!(matches!(lookup_from_wire(pb::LookupRequest::default()), Err(Error::Unsupported(_))));
-    assert!(matches!(store_call_from_wire(None), Err(Error::Unsupported(_))));
-    assert!(matches!(updated_from_wire(pb::UpdateResponse::default()), Err(Error::Unknown(_))));
-    assert!(matches!(found_from_wire(pb::LookupResponse::default()), Err(Error::Protocol(_))));
+    let transaction = Some(pb::Transaction { then: vec![pb::Step::default()], ..Default::default() });
+    let request = Request::Transact(pb::TransactRequest { transaction, ..Default::default() });
+    assert!(matches!(request_from_wire(request), Err(Error::Unsupported(why)) if why.contains("step")));
     let changes = pb::Changes { changes: vec![pb::Change::default()], ..Default::default() };
     assert!(matches!(changes_from_wire(changes), Err(Error::Protocol(_))));
-}
-
-#[test]
-fn opened_scan_has_one_consistency() {
-    let page = pb::PageRequest { at: Some(pb::ReadAt::default()), ..Default::default() };
-    let open = pb::OpenScan { page: Some(page), hold_ms: 0 };
-    let request = pb::LookupRequest { at: None, lookup: Some(PbLookup::Open(open)) };
-    assert!(matches!(lookup_from_wire(request), Err(Error::Protocol(why)) if why.contains("`at`")));
 }
 
 #[test]
@@ -237,9 +218,7 @@ fn scans_survive_conversion() {
         (Bound::Unbounded, Bound::Unbounded),
     ] {
         let scan = ScanSpec { from, to, reverse: true, limit: 7, values: false };
-        assert_call_survives(Call::Page { at: ReadAt::Stale, scan: scan.clone() });
-        let wire = scan_to_wire(ReadAt::Stale, scan.clone()).unwrap();
-        assert_eq!(scan_from_wire(wire), scan);
+        assert_call_survives(Call::Page { at: ReadAt::Stale, scan });
     }
 }
 
@@ -251,10 +230,10 @@ fn results_survive_conversion() {
     assert_eq!(values_from_wire(values_to_wire(values.clone())), values);
     let page = ScanPage { entries: vec![(key("k"), Bytes::new())], more: true };
     let page = Versioned { value: page, revision: Revision(5) };
-    assert_eq!(page_from_wire(page_to_wire(page.clone())), page);
+    let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 1, values: true };
+    assert_answer_survives(Call::Page { at: ReadAt::Stale, scan }, Answer::Page(page));
     let committed = Committed { revision: Revision(6), integers: vec![i64::MIN, 0, i64::MAX] };
-    assert_answer_survives(Call::write(Vec::new(), None), Answer::Committed(committed.clone()));
-    assert_eq!(committed_from_wire(committed_to_wire(committed.clone())), committed);
+    assert_answer_survives(Call::write(Vec::new(), None), Answer::Committed(committed));
 }
 
 #[test]
@@ -265,11 +244,7 @@ fn transactions_survive_conversion() {
         Op::Increment { key: key("k"), by: -3 },
     ];
     let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
-    let sent = (Txn { ops }, Some(once));
-    assert_call_survives(Call::Commit { txn: sent.0.clone(), once: sent.1 });
-    assert_eq!(commit_from_wire(commit_to_wire(sent.0.clone(), sent.1)).unwrap(), sent);
-    let unknown = pb::CommitRequest { ops: vec![pb::Op { op: None }], once: None };
-    assert!(matches!(commit_from_wire(unknown), Err(Error::Protocol(_))));
+    assert_call_survives(Call::Commit { txn: Txn { ops }, once: Some(once) });
 }
 
 #[test]

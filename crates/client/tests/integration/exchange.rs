@@ -2,12 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::common::{Mode, Node, Streams, Version, leader, put};
+use crate::common::{Mode, Node, Streams, leader, put};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, status};
 use coracle_level::{
     Error, ReadAt, Revision,
-    store::{IdempotencyKey, Kv, SessionId},
+    store::{IdempotencyKey, KvExt, SessionId},
     wire::{Op, Txn},
 };
 use coracle_wait::until_async;
@@ -91,12 +91,12 @@ async fn error_ends_its_own_call_only() {
 
 #[tokio::test]
 async fn node_without_streams_gets_single_requests() {
-    let node = Node::start().with_version(Version::V0_1_1);
+    let node = Node::start().without_pipeline();
     let client = connect(&node).await;
     for _ in 0..3 {
         client.commit(txn(), None).await.unwrap();
     }
-    assert_eq!(node.take_paths(), ["KeyValueStore/Pipeline", "Kv/Commit", "Kv/Commit", "Kv/Commit"]);
+    assert_eq!(node.take_paths(), ["Pipeline", "Transact", "Transact", "Transact"]);
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn answer_over_the_limit_ends_its_own_call_only() {
     assert_eq!(slow.await.unwrap().unwrap().revision, Revision(7));
     assert_eq!(node.exchanges(), 1);
     // The response to a single request gives the same error.
-    let node = Node::start().with_version(Version::V0_1_1);
+    let node = Node::start().without_pipeline();
     node.state.data.lock().unwrap().insert(Bytes::from_static(b"large"), vec![0; 5000].into());
     let client = connect_with_limit(&node, 1000).await;
     let error = client.get_many(ReadAt::Linearizable, vec![Bytes::from_static(b"large")]).await.unwrap_err();

@@ -12,7 +12,7 @@ use coracle_client::{Client, ClientOptions, ConnectError, pb};
 use coracle_level::{
     Error, HandleOptions, Level, ReadAt, Revision,
     handle::Sessions,
-    store::{IdempotencyKey, Kv, SessionId},
+    store::{IdempotencyKey, KvExt, SessionId},
     wire::{Op, Txn},
 };
 use coracle_wait::until_async;

@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 use coracle_client::{Client, ClientOptions};
 use coracle_level::{
     KeyRange, ReadAt, Result,
-    store::{Kv, ReadRequest, ReadResponse},
+    store::{KvExt, ReadRequest, ReadResponse},
 };
 use coracle_wait::until_async;
 use tokio::task::JoinHandle;

@@ -10,7 +10,7 @@ use std::{
 use coracle_client::{Client, ClientOptions, ConnectError};
 use coracle_level::{
     Error,
-    store::{IdempotencyKey, Kv, SessionId},
+    store::{IdempotencyKey, KvExt, SessionId},
     wire::Txn,
 };
 use coracle_test_kit::proxy::Proxy;

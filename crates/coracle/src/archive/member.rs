@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use coracle_core::{Index, Role};
 use coracle_node::{
-    WeakNode,
+    WeakGroup,
     internal::{ArchiveHandle, change_archive_record},
 };
 use coracle_replica::Wire;
@@ -29,7 +29,7 @@ const STEP_ASIDE_INTERVAL: Duration = Duration::from_secs(3);
 const STEP_ASIDE_INTERVAL_MAX: Duration = Duration::from_secs(120);
 
 /// Runs until the group has stopped.
-pub(super) async fn run(handle: ArchiveHandle, node: WeakNode, health: Arc<ArchiveHealth>) {
+pub(super) async fn run(handle: ArchiveHandle, node: WeakGroup, health: Arc<ArchiveHealth>) {
     let duties = async {
         // Most groups never have an archive, and their task should stay small and asleep.
         if health.access() == ArchiveAccess::NotConfigured {
@@ -74,7 +74,7 @@ async fn follow(handle: &ArchiveHandle, health: &ArchiveHealth) {
 }
 
 /// Creates the record if the leader will not, because it was started without an archive. That leader then steps aside.
-async fn turn_on(handle: &ArchiveHandle, node: WeakNode, health: &ArchiveHealth) {
+async fn turn_on(handle: &ArchiveHandle, node: WeakGroup, health: &ArchiveHealth) {
     let is_undecided = |record: &ArchiveRecord| !record.is_on() && !record.is_off;
     let change = |bytes: &[u8]| {
         let record = ArchiveRecord::read(bytes);

@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 use coracle_core::Index;
 use coracle_level::{Error, internal::ComparisonFeed};
 use coracle_node::{
-    Problem, WeakNode,
+    Problem, WeakGroup,
     internal::{ArchiveHandle, change_archive_record},
 };
 use coracle_replica::RequestError;
@@ -49,7 +49,7 @@ pub struct ArchivedGroup {
     /// The group's services.
     pub handle: ArchiveHandle,
     /// The group itself.
-    pub node: WeakNode,
+    pub node: WeakGroup,
     /// The group whose cluster ID names the archive. It differs for the store beside a typed state machine.
     pub main: ArchiveHandle,
     /// Whether the cluster has both a typed state machine and a store.
@@ -69,13 +69,13 @@ impl ArchivedGroup {
 
 /// Starts a group's archive tasks. `main` is the typed group, if `node` is the store beside it.
 pub(crate) fn start(node: &Node, archiver: Option<&Arc<dyn Archiver>>, main: Option<ArchiveHandle>) {
-    let handle = ArchiveHandle::of(node);
+    let handle = ArchiveHandle::of(node.group());
     let health = node.parts.archive.clone();
     let archiving = archiver.map(|archiver| {
         health.configure(archiver.keep());
         archiver.run(ArchivedGroup {
             handle: handle.clone(),
-            node: node.downgrade(),
+            node: node.group().downgrade(),
             is_combined: main.is_some() || node.parts.combined.is_some(),
             main: main.unwrap_or_else(|| handle.clone()),
             health: health.clone(),
@@ -83,9 +83,9 @@ pub(crate) fn start(node: &Node, archiver: Option<&Arc<dyn Archiver>>, main: Opt
         })
     });
     if let Some(archiving) = archiving {
-        node.runtime().spawn(until_stopped(handle.clone(), archiving));
+        node.group().runtime().spawn(until_stopped(handle.clone(), archiving));
     }
-    node.runtime().spawn(member::run(handle, node.downgrade(), health));
+    node.group().runtime().spawn(member::run(handle, node.group().downgrade(), health));
 }
 
 async fn until_stopped(handle: ArchiveHandle, task: impl Future<Output = ()>) {
@@ -129,7 +129,7 @@ impl Node {
         if self.parts.combined.is_some() && self.running_store().is_none() {
             return Err(Error::Unavailable("the key-value store has not started".to_owned()));
         }
-        for group in [Some(self), self.running_store()].into_iter().flatten() {
+        for group in [Some(self), self.running_store()].into_iter().flatten().map(Node::group) {
             if group.format() < ARCHIVE_RECORD_FORMAT {
                 let why = format!("before cluster format {ARCHIVE_RECORD_FORMAT}, each leader follows its own options");
                 return Err(Error::Unsupported(why));
@@ -145,7 +145,7 @@ impl Node {
     /// Asks the other members for their archive problems.
     pub(crate) async fn check_archive(&self) {
         if self.archive_status().is_some() {
-            self.parts.archive.ask_members(&ArchiveHandle::of(self)).await;
+            self.parts.archive.ask_members(&ArchiveHandle::of(self.group())).await;
         }
     }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, MemberRole, Membership, NodeId, NodeRecord, Status};
-use coracle_node::{Node, WeakNode};
+use coracle_node::{Group, WeakGroup};
 use coracle_typed::{
     internal::{Link, StoreRecord},
     wire::Command,
@@ -20,7 +20,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const OFFER_TIMEOUTS: u32 = 10;
 
 /// Returns the store's first log entry once the main group has committed it, and works towards that meanwhile.
-pub(super) async fn first_entry(main: WeakNode, link: Arc<Link>) -> Bytes {
+pub(super) async fn first_entry(main: WeakGroup, link: Arc<Link>) -> Bytes {
     let mut creation = Creation::default();
     loop {
         let record = link.status().borrow().store.clone();
@@ -43,9 +43,9 @@ pub(super) async fn first_entry(main: WeakNode, link: Arc<Link>) -> Bytes {
 }
 
 /// Records a store whose data is older than its record, as from `Groups` or a backup taken during the creation.
-pub(super) async fn record_existing(main: WeakNode, link: Arc<Link>) {
+pub(super) async fn record_existing(main: WeakGroup, link: Arc<Link>) {
     while !is_created(&link) {
-        let Some(main) = main.upgrade().filter(Node::is_running) else { return };
+        let Some(main) = main.upgrade().filter(Group::is_running) else { return };
         if can_propose(&main.raft_status()) {
             propose(&main, Command::CreateStore(&[])).await;
         }
@@ -60,7 +60,7 @@ fn can_propose(main: &Status) -> bool {
     is_current && main.format() >= FORMAT && main.membership.node(main.id).is_some()
 }
 
-fn lists(first: &Bytes, main: &Node) -> bool {
+fn lists(first: &Bytes, main: &Group) -> bool {
     Membership::decode(first.clone()).is_ok_and(|first| first.node(main.id()).is_some())
 }
 
@@ -73,7 +73,7 @@ struct Creation {
 
 impl Creation {
     /// Proposes this node's offer, or on the leader the store's creation once all voters have made recent ones.
-    async fn propose_next(&mut self, main: &Node, offers: &BTreeSet<NodeId>) {
+    async fn propose_next(&mut self, main: &Group, offers: &BTreeSet<NodeId>) {
         let status = main.raft_status();
         if !can_propose(&status) {
             return;
@@ -100,7 +100,7 @@ impl Creation {
 }
 
 /// Returns whether the command was applied. If not, the next round repeats it.
-async fn propose(main: &Node, command: Command<'_>) -> bool {
+async fn propose(main: &Group, command: Command<'_>) -> bool {
     matches!(timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(command.encode())).await, Ok(Ok(_)))
 }
 

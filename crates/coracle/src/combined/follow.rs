@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{Index, MemberRole, Membership, MembershipChange, NodeId, NodeRecord, Status, Term};
-use coracle_node::{NodeRole, WeakNode};
+use coracle_node::{NodeRole, WeakGroup};
 use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
@@ -14,20 +14,20 @@ use crate::Node;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the main group stops, and keeps the store running for that long.
-pub(super) async fn run(main: WeakNode, store: Node) {
+pub(super) async fn run(main: WeakGroup, store: Node) {
     let mut followed = Term(0);
     while store.is_running() {
         sleep(2 * POLL_INTERVAL).await;
         let Some(main) = main.upgrade() else { return };
         if store.is_leader() {
             // The next round repeats a step that has failed.
-            let _ = timeout(STEP_TIMEOUT, step(&main, &store, &mut followed)).await;
+            let _ = timeout(STEP_TIMEOUT, step(&main, store.group(), &mut followed)).await;
         }
     }
 }
 
 /// Takes the next step as the store's leader. `followed` is the last main term whose leader was offered the store.
-async fn step(main: &coracle_node::Node, store: &coracle_node::Node, followed: &mut Term) -> Option<()> {
+async fn step(main: &coracle_node::Group, store: &coracle_node::Group, followed: &mut Term) -> Option<()> {
     // This precedes the main group's membership, so that a node that is only here has left, and has not just joined.
     let own = store.raft_status();
     let theirs = main.raft_status();

@@ -20,13 +20,13 @@ use crate::LocalKv;
 pub(crate) struct CombinedKv {
     combined: Arc<CombinedStore>,
     /// Keeps the node running while a handle to its store exists.
-    main: coracle_node::Node,
+    main: coracle_node::Group,
     user: UserId,
     local: OnceLock<Arc<dyn Kv>>,
 }
 
 impl CombinedKv {
-    pub(crate) fn new(combined: Arc<CombinedStore>, main: coracle_node::Node) -> CombinedKv {
+    pub(crate) fn new(combined: Arc<CombinedStore>, main: coracle_node::Group) -> CombinedKv {
         CombinedKv { combined, main, user: UserId::PROGRAM, local: OnceLock::new() }
     }
 
@@ -47,7 +47,8 @@ impl CombinedKv {
     }
 }
 
-impl store::Backend for CombinedKv {
+#[async_trait::async_trait]
+impl store::Kv for CombinedKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         self.local()?.call(call).await
     }
@@ -115,7 +116,7 @@ impl LocalReplica for CombinedKv {
     }
 
     fn leadership(&self) -> Leadership {
-        let status = self.combined.node().map(|store| store.raft_status());
+        let status = self.combined.node().map(|store| store.group().raft_status());
         let is_leader = status.as_ref().is_some_and(|status| status.leader == Some(status.id));
         Leadership { term: status.map_or(0, |status| status.term.0), is_leader }
     }
@@ -126,7 +127,7 @@ impl LocalReplica for CombinedKv {
 
     fn live_watch(&self, spec: WatchSpec) -> Option<ChangeStream> {
         let combined = self.combined.clone();
-        let has_leader = move || combined.node().is_some_and(|store| store.raft_status().leader.is_some());
+        let has_leader = move || combined.node().is_some_and(|store| store.group().raft_status().leader.is_some());
         Some(self.combined.feeds.changes.watch_with_leader(spec, has_leader))
     }
 

@@ -3,9 +3,7 @@
 use std::{future::ready, ops::RangeInclusive, time::Duration};
 
 use coracle_core::{Index, MemberRole, NodeId};
-use coracle_node::{
-    Configuration, JoinError, JoinRole, MemberStatus, NodeRole, NodeStatus, PromotionError, RemovalError, RequestError,
-};
+use coracle_node::{Configuration, JoinRole, MemberStatus, MembershipError, NodeRole, NodeStatus};
 use coracle_transport::Address;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,16 +16,16 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Returns [the node's status](coracle_node::Node::status).
+    /// Returns [the node's status](coracle_node::Group::status).
     ///
     /// With a [key-value store](crate::Builder::key_value_store) beside a typed state machine, a member is `promotable`
     /// or `retiring` until both groups have completed its change. Everything else describes the typed group.
     pub fn status(&self) -> NodeStatus {
-        let mut status = self.main().status();
+        let mut status = self.group().status();
         if !self.knows_store() {
             return status;
         }
-        let in_store = self.running_store().map(|store| store.main().status().members).unwrap_or_default();
+        let in_store = self.running_store().map(|store| store.group().status().members).unwrap_or_default();
         let is_voter = |member: &MemberStatus| member.role() == Some(MemberRole::Voter);
         for member in status.members.iter_mut().filter(|member| is_voter(member)) {
             // A replica that is still joining knows only that it has no vote itself.
@@ -46,17 +44,17 @@ impl Node {
         status
     }
 
-    /// [Adds a node](coracle_node::Node::join) to the cluster, including its [key-value
+    /// [Adds a node](coracle_node::Group::join) to the cluster, including its [key-value
     /// store](crate::Builder::key_value_store).
     ///
     /// # Errors
-    /// Also returns [`JoinError::Unknown`] if the store has not added the node after a minute. It keeps trying, and the
-    /// call can be repeated.
-    pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, JoinError> {
-        let id = self.main().join(address, role).await?;
+    /// Also returns [`MembershipError::Unknown`] if the store has not added the node after a minute. It keeps trying,
+    /// and the call can be repeated.
+    pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, MembershipError> {
+        let id = self.group().join(address, role).await?;
         if self.has_store().await {
-            let is_listed = |store: coracle_node::Node| ready(store.raft_status().membership.node(id).is_some());
-            self.wait_for_store(FOLLOW_TIMEOUT, is_listed).await.ok_or(JoinError::Unknown)?;
+            let is_listed = |store: coracle_node::Group| ready(store.raft_status().membership.node(id).is_some());
+            self.wait_for_store(FOLLOW_TIMEOUT, is_listed).await.ok_or(MembershipError::Unknown)?;
         }
         Ok(id)
     }
@@ -65,65 +63,67 @@ impl Node {
     ///
     /// # Errors
     /// See [`Node::join`]. Also fails if the address is invalid.
-    pub async fn join_at(&self, address: impl ToString, role: JoinRole) -> Result<NodeId, JoinError> {
+    pub async fn join_at(&self, address: impl ToString, role: JoinRole) -> Result<NodeId, MembershipError> {
         let address = address.to_string().parse()?;
         self.join(&address, role).await
     }
 
-    /// [Waits for a promotion](coracle_node::Node::wait_until_voter), including that in the [key-value
+    /// [Waits for a promotion](coracle_node::Group::wait_until_voter), including that in the [key-value
     /// store](crate::Builder::key_value_store).
     ///
     /// # Errors
     /// Fails if the member remains a learner or `deadline` passes.
-    pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, PromotionError> {
+    pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, MembershipError> {
         let started = Instant::now();
-        let index = self.main().wait_until_voter(id, deadline).await?;
+        let index = self.group().wait_until_voter(id, deadline).await?;
         if self.has_store().await {
-            let votes = |store: coracle_node::Node| async move {
+            let votes = |store: coracle_node::Group| async move {
                 store.raft_status().membership.is_voter(id) && store.wait_until_voter(id, deadline).await.is_ok()
             };
             let promoted = self.wait_for_store(deadline.saturating_sub(started.elapsed()), votes).await;
             promoted
-                .ok_or_else(|| if self.is_running() { PromotionError::TimedOut } else { PromotionError::Stopped })?;
+                .ok_or_else(|| if self.is_running() { MembershipError::TimedOut } else { MembershipError::Stopped })?;
         }
         Ok(index)
     }
 
-    /// [Removes a member](coracle_node::Node::leave) from the cluster, including its [key-value
+    /// [Removes a member](coracle_node::Group::leave) from the cluster, including its [key-value
     /// store](crate::Builder::key_value_store), and waits until it can be stopped.
     ///
     /// # Errors
-    /// Also returns [`RequestError::Unknown`] if the store has not removed the member after a minute. Keep the member
-    /// running, and repeat the call.
-    pub async fn leave(&self, id: NodeId) -> Result<Index, RequestError> {
-        let is_listed = |node: &coracle_node::Node| node.raft_status().membership.node(id).is_some();
+    /// Also returns [`MembershipError::Unknown`] if the store has not removed the member after a minute. Keep the
+    /// member running, and repeat the call.
+    pub async fn leave(&self, id: NodeId) -> Result<Index, MembershipError> {
+        let is_listed = |node: &coracle_node::Group| node.raft_status().membership.node(id).is_some();
         // A node that has left can no longer catch up.
         let had_store = self.has_store().await;
-        let is_repeat = !is_listed(self) && self.running_store().is_some_and(|store| is_listed(store));
-        let index = if is_repeat { self.raft_status().membership_index } else { self.main().leave(id).await? };
-        let has_rejoined = is_listed(self) && self.main().status().role() != Some(NodeRole::Removed);
-        if !has_rejoined && (had_store || self.knows_store_at(self.raft_status().membership_index).await) {
-            self.wait_for_store_removal(id, FOLLOW_TIMEOUT).await.ok_or(RequestError::Unknown)?;
+        let is_repeat = !is_listed(self.group()) && self.running_store().is_some_and(|store| is_listed(store.group()));
+        let index =
+            if is_repeat { self.group().raft_status().membership_index } else { self.group().leave(id).await? };
+        let has_rejoined = is_listed(self.group()) && self.group().status().role() != Some(NodeRole::Removed);
+        if !has_rejoined && (had_store || self.knows_store_at(self.group().raft_status().membership_index).await) {
+            self.wait_for_store_removal(id, FOLLOW_TIMEOUT).await.ok_or(MembershipError::Unknown)?;
         }
         Ok(index)
     }
 
-    /// [Waits for a definite answer](coracle_node::Node::wait_until_removed) on a member's removal, including that from
-    /// the [key-value store](crate::Builder::key_value_store).
+    /// [Waits for a definite answer](coracle_node::Group::wait_until_removed) on a member's removal, including that
+    /// from the [key-value store](crate::Builder::key_value_store).
     ///
     /// # Errors
     /// Fails if the node stays a member or `deadline` passes.
-    pub async fn wait_until_removed(&self, id: NodeId, deadline: Duration) -> Result<Index, RemovalError> {
+    pub async fn wait_until_removed(&self, id: NodeId, deadline: Duration) -> Result<Index, MembershipError> {
         let started = Instant::now();
-        let index = self.main().wait_until_removed(id, deadline).await?;
+        let index = self.group().wait_until_removed(id, deadline).await?;
         if self.knows_store_at(index).await {
             let removed = self.wait_for_store_removal(id, deadline.saturating_sub(started.elapsed())).await;
-            removed.ok_or_else(|| if self.is_running() { RemovalError::TimedOut } else { RemovalError::Stopped })?;
+            removed
+                .ok_or_else(|| if self.is_running() { MembershipError::TimedOut } else { MembershipError::Stopped })?;
         }
         Ok(index)
     }
 
-    /// [Changes the timeouts](coracle_node::Node::set_timeouts), including those of a running [key-value
+    /// [Changes the timeouts](coracle_node::Group::set_timeouts), including those of a running [key-value
     /// store](crate::Builder::key_value_store).
     ///
     /// # Errors
@@ -133,8 +133,8 @@ impl Node {
         heartbeat_interval: Duration,
         election_timeout: RangeInclusive<Duration>,
     ) -> Result<(), Configuration> {
-        self.main().set_timeouts(heartbeat_interval, election_timeout.clone())?;
-        self.running_store().map_or(Ok(()), |store| store.main().set_timeouts(heartbeat_interval, election_timeout))
+        self.group().set_timeouts(heartbeat_interval, election_timeout.clone())?;
+        self.running_store().map_or(Ok(()), |store| store.group().set_timeouts(heartbeat_interval, election_timeout))
     }
 
     /// Returns whether the store was created before `index`. A store that is created later lacks the removed member.
@@ -147,7 +147,7 @@ impl Node {
 
     async fn wait_for_store_removal(&self, id: NodeId, deadline: Duration) -> Option<()> {
         let is_removed =
-            |store: coracle_node::Node| async move { store.wait_until_removed(id, deadline).await.is_ok() };
+            |store: coracle_node::Group| async move { store.wait_until_removed(id, deadline).await.is_ok() };
         self.wait_for_store(deadline, is_removed).await
     }
 
@@ -155,11 +155,11 @@ impl Node {
     async fn wait_for_store<F: Future<Output = bool>>(
         &self,
         deadline: Duration,
-        is_done: impl Fn(coracle_node::Node) -> F,
+        is_done: impl Fn(coracle_node::Group) -> F,
     ) -> Option<()> {
         let waiting = async {
-            let store = self.parts.combined.as_ref()?.started(self).await?;
-            while !is_done(store.main().clone()).await {
+            let store = self.parts.combined.as_ref()?.started(self.group()).await?;
+            while !is_done(store.group().clone()).await {
                 store.is_running().then_some(())?;
                 sleep(POLL_INTERVAL).await;
             }

@@ -85,11 +85,11 @@ impl<'a> StoreState<'a> {
     /// Returns whether a typed node's log may hold the store's creation among its unapplied entries.
     pub async fn is_about_to_exist(node: &Node) -> bool {
         let Some(link) = node.typed_link() else { return false };
-        let status = node.raft_status();
+        let status = node.group().raft_status();
         let is_unused = matches!(&link.status().borrow().store, StoreRecord::Offered(offers) if offers.is_empty());
         // Damage alone must not take a cluster out of service that has never had the option.
         let is_possible = status.format() >= FORMAT && !(is_unused && status.damaged_entries > 0);
-        is_possible && node.has_unapplied(is_creation).await
+        is_possible && node.group().has_unapplied(is_creation).await
     }
 
     /// Returns a state that reflects all earlier entries in the main group. That needs a quorum.
@@ -98,7 +98,7 @@ impl<'a> StoreState<'a> {
     /// Fails like a linearizable read.
     pub async fn confirmed(node: &'a Node) -> Result<StoreState<'a>, RequestError> {
         if StoreState::can_be_beside(node) {
-            typed::catch_up(node).await?;
+            typed::catch_up(node.group()).await?;
         }
         Ok(StoreState::of(node))
     }
@@ -126,7 +126,7 @@ impl CombinedStore {
     }
 
     /// Waits until the group runs on this node. Returns `None` if `main` stops first.
-    async fn started(&self, main: &coracle_node::Node) -> Option<&Node> {
+    async fn started(&self, main: &coracle_node::Group) -> Option<&Node> {
         while self.node().is_none() && main.is_running() {
             sleep(POLL_INTERVAL).await;
         }
@@ -201,11 +201,11 @@ impl PreparedStore {
             self;
         start.has_archive = archiver.is_some();
         let Machine { machine, changes, .. } = machine.on_node(main.id());
-        let first_entry = Box::pin(creation::first_entry(main.downgrade(), combined.link.clone()));
-        let starting = start_companion(main, group, start, machine, first_entry);
-        let started = main.runtime().spawn({
-            let main_archive = coracle_node::internal::ArchiveHandle::of(main);
-            let main = main.downgrade();
+        let first_entry = Box::pin(creation::first_entry(main.group().downgrade(), combined.link.clone()));
+        let starting = start_companion(main.group(), group, start, machine, first_entry);
+        let started = main.group().runtime().spawn({
+            let main_archive = coracle_node::internal::ArchiveHandle::of(main.group());
+            let main = main.group().downgrade();
             let combined = combined.clone();
             async move {
                 let store = Node::new(starting.await?, changes, options, space, TransportOptions::default(), None);
@@ -216,15 +216,15 @@ impl PreparedStore {
             }
         });
         if has_data {
-            main.runtime().spawn(creation::record_existing(main.downgrade(), combined.link.clone()));
+            main.group().runtime().spawn(creation::record_existing(main.group().downgrade(), combined.link.clone()));
             if let Err(error) = started.await.unwrap_or(Err(StartError::Closed)) {
                 main.shutdown().await;
                 return Err(error.into());
             }
         } else if is_new_node && main.upgrade_status().format_hold.is_none_or(|hold| hold >= FORMAT) {
             // The other members may not have enabled the store yet.
-            let patience = main.election_timeout_max().saturating_mul(START_TIMEOUTS);
-            let _ = timeout(patience, combined.started(main)).await;
+            let patience = main.group().election_timeout_max().saturating_mul(START_TIMEOUTS);
+            let _ = timeout(patience, combined.started(main.group())).await;
         }
         match replacement_timeout {
             Some(limit) => finish_replacement(main, limit).await,
@@ -235,7 +235,7 @@ impl PreparedStore {
 
 /// Waits until a successor votes in the store too, so that a rolling restart cannot cost the store its quorum.
 async fn finish_replacement(main: &Node, limit: Duration) -> Result<(), BuildError> {
-    let votes = |node: &Node| node.raft_status().membership.is_voter(main.id());
+    let votes = |node: &Node| node.group().raft_status().membership.is_voter(main.id());
     if !votes(main) || main.running_store().is_some_and(votes) || !main.has_store().await {
         return Ok(());
     }
@@ -265,8 +265,8 @@ impl Node {
 
     /// Like [`Node::knows_store`], but first catches up with the leader, if there is one.
     async fn has_store(&self) -> bool {
-        if self.parts.combined.is_some() && !self.knows_store() && self.catch_up().await.is_ok() {
-            let _ = typed::catch_up(self).await;
+        if self.parts.combined.is_some() && !self.knows_store() && self.group().catch_up().await.is_ok() {
+            let _ = typed::catch_up(self.group()).await;
         }
         self.knows_store()
     }

@@ -27,7 +27,7 @@ impl CombinedStore {
     /// Returns the problem if the store does not exist yet, or lacks one of the main group's voters.
     fn incompleteness(&self, main: &Node) -> Option<Problem> {
         let kind = ProblemKind::StoreIncomplete;
-        let status = main.raft_status();
+        let status = main.group().raft_status();
         let voters = || status.membership.nodes.iter().filter(|node| node.role == MemberRole::Voter).map(|it| it.id);
         let list = |ids: Vec<NodeId>| Vec::from_iter(ids.iter().map(NodeId::to_string)).join(", ");
         let enable = "Start every member with `key_value_store(true)`.";
@@ -38,7 +38,7 @@ impl CombinedStore {
         let record = self.link.status().borrow().store.clone();
         match (self.state(), record) {
             (StoreState::Running(store), _) => {
-                let store = store.raft_status();
+                let store = store.group().raft_status();
                 let missing: Vec<NodeId> = voters().filter(|id| !store.membership.is_voter(*id)).collect();
                 match missing[..] {
                     [] => None,

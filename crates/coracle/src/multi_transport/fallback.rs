@@ -4,7 +4,9 @@ use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
-use coracle_transport::{Address, Features, Frame, GroupHello, Hello, Host, LogLimit, Refusal, links::LOG_INTERVAL};
+use coracle_transport::{
+    Address, Frame, GroupHello, Hello, Host, LogLimit, Refusal, RefusalScope, RemoteProcess, links::LOG_INTERVAL,
+};
 use parking_lot::RwLock;
 
 /// A transport that supports some of a peer's addresses.
@@ -94,18 +96,6 @@ impl Host for Watching {
         self.host.unreachable(group, peer);
     }
 
-    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
-        self.host.admit_features(theirs, features)?;
-        self.routes.heard((theirs.group, theirs.node), self.part);
-        Ok(())
-    }
-
-    fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        self.host.admit_format(theirs, format_max)?;
-        self.routes.heard((theirs.group, theirs.node), self.part);
-        Ok(())
-    }
-
     fn hello(&self) -> Hello {
         self.host.hello()
     }
@@ -118,20 +108,14 @@ impl Host for Watching {
         self.host.advertised()
     }
 
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.host.hosts(group)
-    }
-
     fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
         self.host.replica(group)
     }
 
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        self.host.admit(theirs)
-    }
-
-    fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
-        self.host.admit_process(theirs, boot_nonce, addresses)
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+        self.host.admit(theirs, process)?;
+        self.routes.heard((theirs.group, theirs.node), self.part);
+        Ok(())
     }
 
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
@@ -146,12 +130,8 @@ impl Host for Watching {
         self.host.receive_one(frame);
     }
 
-    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        self.host.refused(group, peer, refusal);
-    }
-
-    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        self.host.refused_group(group, peer, refusal);
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, scope: RefusalScope) {
+        self.host.refused(group, peer, refusal, scope);
     }
 
     fn answer(&self, question: Bytes) -> Bytes {

@@ -57,7 +57,7 @@ impl Node {
     /// Starts a backup of this group, for any state machine. It includes every command acknowledged before the call,
     /// and the node keeps applying commands while the backup is written. Works on any member that can reach a quorum.
     ///
-    /// A custom state machine is backed up through a new [snapshot](coracle_node::Node::snapshot), which needs space in
+    /// A custom state machine is backed up through a new [snapshot](Node::snapshot), which needs space in
     /// the node's store and compacts its log. Restore the backup with [`Recovery::restore`](crate::Recovery::restore).
     ///
     /// The backup also holds the [key-value store](crate::Builder::key_value_store) beside a typed state machine, as of
@@ -66,14 +66,14 @@ impl Node {
     /// # Errors
     /// Fails if the node cannot catch up with a leader, or cannot take a snapshot.
     pub async fn backup(&self) -> Result<Backup, BackupError> {
-        self.catch_up().await?;
-        let machine = self.machine_id().clone();
+        self.group().catch_up().await?;
+        let machine = self.group().machine_id().clone();
         if let Some(local) = &self.parts.local {
             let source = Kv::backup(&**local).await?;
             return blocking(move || Backup::of_key_value_store(machine, source)).await;
         }
         self.snapshot().await?;
-        let snapshots = self.stored_snapshots();
+        let snapshots = self.group().stored_snapshots();
         let snapshot = blocking(move || StoredSnapshot::latest(snapshots)).await?;
         // This follows the snapshot, because one that records the store cannot be restored without it.
         let store = self.store_backup().await?;
@@ -83,7 +83,7 @@ impl Node {
     /// Starts a backup of the key-value store beside this group, if the cluster has one.
     async fn store_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, BackupError> {
         if let Some(store) = self.running_store() {
-            store.catch_up().await?;
+            store.group().catch_up().await?;
             return Ok(Some(store.kv().backup().await?));
         }
         if !self.typed_link().is_some_and(|link| is_created(&link)) {
@@ -164,7 +164,7 @@ impl Backup {
     }
 
     /// Returns the index of the last log entry that the backup includes. To follow later changes,
-    /// [subscribe](coracle_node::Node::subscribe) from the next index.
+    /// [subscribe](coracle_node::Group::subscribe) from the next index.
     pub fn index(&self) -> Index {
         self.index
     }

@@ -2,6 +2,7 @@
 
 use std::{array, fmt::Display, time::Duration};
 
+use coracle_level::store::KvExt;
 use coracle_storage::{
     Durability,
     conformance::{self as storage_suite, Subject},
@@ -92,7 +93,7 @@ async fn grow_cluster([first, others @ ..]: [Builder; NODES]) -> Vec<Node> {
     for key in 0..KEYS {
         step("write a key", first.db().put(key.to_string(), value(key))).await;
     }
-    step("take a snapshot", first.snapshot_for_new_members()).await;
+    step("take a snapshot", first.group().snapshot_for_new_members()).await;
     let mut nodes = vec![first.clone()];
     for builder in others {
         let node = step("join a node", builder.join(first.addresses()).build()).await;

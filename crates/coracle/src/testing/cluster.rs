@@ -123,7 +123,7 @@ impl TestCluster {
         }
         // The switch needs every member, so a test that stopped one too early would lack the newer features.
         let format = (0..nodes).map(|index| cluster.process(index).format_target).min().unwrap_or(1);
-        let has_switched = || cluster.nodes().iter().all(|node| node.format() >= format).then_some(());
+        let has_switched = || cluster.nodes().iter().all(|node| node.group().format() >= format).then_some(());
         cluster.poll("the new cluster to switch to its format", has_switched).await;
         cluster.converge().await;
         cluster.poll("the new cluster to store its initial state", || cluster.has_recorded_start().then_some(())).await;
@@ -259,7 +259,7 @@ impl TestCluster {
                 StoreState::NotCreated if !can_create => continue,
                 _ => return false,
             };
-            let own = store.raft_status();
+            let own = store.group().raft_status();
             let role = |status: &Status, id| status.membership.node(id).map(|member| member.role);
             let has_followed = role(&own, node.id()) == role(&status, node.id())
                 && own.membership.nodes.iter().all(|member| role(&status, member.id).is_some());
@@ -285,7 +285,7 @@ impl TestCluster {
     pub async fn crash(&self, index: usize) {
         let Process { node, disk, transport, .. } = self.process(index);
         transport.shutdown().await;
-        node.crash();
+        node.group().crash();
         disk.cut_power();
         self.within_timeout(&format!("node {index} to crash"), node.stopped()).await;
         self.slot(index, |slot| slot.process = None);
@@ -427,7 +427,7 @@ impl TestCluster {
     /// Returns the status of each running node that `from` can reach, including its own.
     fn reachable(&self, from: usize) -> Vec<(usize, Arc<Status>)> {
         let nodes = self.running().into_iter().filter(|(index, _)| self.network.is_connected(from, *index));
-        nodes.map(|(index, node)| (index, node.raft_status())).collect()
+        nodes.map(|(index, node)| (index, node.group().raft_status())).collect()
     }
 
     /// Returns the reachable voters that accept `leader` in its current term, including itself.
@@ -439,7 +439,7 @@ impl TestCluster {
     }
 
     fn find_leader(&self) -> Option<(usize, Arc<Status>)> {
-        self.running().into_iter().map(|(index, node)| (index, node.raft_status())).find(|(index, status)| {
+        self.running().into_iter().map(|(index, node)| (index, node.group().raft_status())).find(|(index, status)| {
             status.role == Role::Leader
                 && 2 * self.supporters(*index, status).len() > status.membership.voters().count()
         })
@@ -506,7 +506,7 @@ impl fmt::Debug for TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         for Process { node, disk, .. } in self.processes().into_iter().flatten() {
-            node.crash();
+            node.group().crash();
             disk.cut_power();
         }
         if !thread::panicking() {

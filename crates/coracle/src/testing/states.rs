@@ -21,7 +21,8 @@ impl TestCluster {
     pub(super) fn has_recorded_start(&self) -> bool {
         self.nodes().iter().all(|node| {
             node.typed_link().is_none_or(|link| {
-                let is_due = link.initial_entry().is_some() && link.initial().is_at_risk(node.raft_status().base_index);
+                let is_due =
+                    link.initial_entry().is_some() && link.initial().is_at_risk(node.group().raft_status().base_index);
                 !is_due && link.chore(node.id()).is_none()
             })
         })

@@ -8,7 +8,7 @@ use std::{
 
 use coracle_core::{Index, RejectReason};
 use coracle_level::internal::Backoff;
-use coracle_node::{Consistency, Node, RequestError, WeakNode, internal::snapshot_keeping_log};
+use coracle_node::{Consistency, Group, RequestError, WeakGroup, internal::snapshot_keeping_log};
 use coracle_typed::{
     internal::{Encoding, Link},
     wire::{Command, Query},
@@ -34,7 +34,7 @@ struct Covered {
 }
 
 /// Runs until the node and its state machine are dropped. It has no timer while there is nothing to do.
-pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> + use<> {
+pub(super) fn run(node: WeakGroup, link: &Arc<Link>) -> impl Future<Output = ()> + use<> {
     let mut status = link.status();
     let link = Arc::downgrade(link);
     async move {
@@ -52,7 +52,7 @@ pub(super) fn run(node: WeakNode, link: &Arc<Link>) -> impl Future<Output = ()> 
 }
 
 /// Does whatever is due. Returns `None` once the node has stopped.
-async fn attempt(node: &WeakNode, link: &Weak<Link>, covered: &mut Covered) -> Option<Result<(), RequestError>> {
+async fn attempt(node: &WeakGroup, link: &Weak<Link>, covered: &mut Covered) -> Option<Result<(), RequestError>> {
     let node = node.upgrade()?;
     let link = link.upgrade()?;
     (node.is_running() && node.suspension().is_none()).then_some(())?;
@@ -61,7 +61,7 @@ async fn attempt(node: &WeakNode, link: &Weak<Link>, covered: &mut Covered) -> O
 }
 
 /// Takes a snapshot if a later release might be unable to replay an entry after `covered`.
-async fn cover_unreplayable(node: &Node, link: &Link, covered: &mut Covered) -> Result<(), RequestError> {
+async fn cover_unreplayable(node: &Group, link: &Link, covered: &mut Covered) -> Result<(), RequestError> {
     let (index, is_confirmed) = {
         let status = link.status();
         let status = status.borrow();
@@ -83,7 +83,7 @@ async fn cover_unreplayable(node: &Node, link: &Link, covered: &mut Covered) -> 
     Ok(())
 }
 
-async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
+async fn propose(node: &Group, link: &Link) -> Result<(), RequestError> {
     let is_initial_state_next =
         || matches!(link.chore(node.id()), None | Some(Command::Migrate(_))) && is_initial_state_due(node, link);
     // A status without the members hides the announcement, and an initial state before that would fix version 1.
@@ -115,13 +115,13 @@ async fn propose(node: &Node, link: &Link) -> Result<(), RequestError> {
 }
 
 /// Waits until the replica's status reflects all committed entries.
-pub(crate) async fn catch_up(node: &Node) -> Result<(), RequestError> {
+pub(crate) async fn catch_up(node: &Group) -> Result<(), RequestError> {
     node.query(Query::Version.encode(), Consistency::Linearizable).await.map(drop)
 }
 
 /// Commits the entries that must precede this node's first command, and a new cluster's first query. All attempts share
 /// `deadline`, which ends the wait for the members' versions.
-pub(super) async fn prepare(node: &Node, link: &Link, deadline: &OnceLock<Instant>) -> Result<(), RequestError> {
+pub(super) async fn prepare(node: &Group, link: &Link, deadline: &OnceLock<Instant>) -> Result<(), RequestError> {
     catch_up(node).await?;
     // Other replicas need this version to tell a field that they have removed from one that was added.
     let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
@@ -139,7 +139,7 @@ pub(super) async fn prepare(node: &Node, link: &Link, deadline: &OnceLock<Instan
 }
 
 /// Raises a new cluster's state to the version that all its members support.
-async fn migrate_new_cluster(node: &Node, link: &Link, deadline: Instant) -> Result<(), RequestError> {
+async fn migrate_new_cluster(node: &Group, link: &Link, deadline: Instant) -> Result<(), RequestError> {
     let mut status = link.status();
     let announced = status.wait_for(|status| !status.initial.is_new || status.versions.accepted().0 > 1);
     if timeout_at(deadline, announced).await.is_err() {
@@ -153,7 +153,7 @@ async fn migrate_new_cluster(node: &Node, link: &Link, deadline: Instant) -> Res
     Ok(())
 }
 
-fn is_initial_state_due(node: &Node, link: &Link) -> bool {
+fn is_initial_state_due(node: &Group, link: &Link) -> bool {
     let initial = link.initial();
     if initial.is_unused() {
         // A new cluster is about to switch its format, which saves the snapshot.
@@ -163,7 +163,7 @@ fn is_initial_state_due(node: &Node, link: &Link) -> bool {
 }
 
 /// Puts the initial state into the log. If that is not possible, takes a snapshot.
-async fn record_initial_state(node: &Node, link: &Link) -> Result<(), RequestError> {
+async fn record_initial_state(node: &Group, link: &Link) -> Result<(), RequestError> {
     if let Some(entry) = link.initial_entry() {
         match node.propose_unchecked(entry).await {
             Ok(_) => catch_up(node).await?,

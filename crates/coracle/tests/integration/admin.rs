@@ -1,6 +1,6 @@
 //! Administration from any node, for one of several groups.
 
-use coracle::{Groups, JoinError, JoinRole, MemoryNetwork, Node, NodeRole};
+use coracle::{Groups, JoinRole, MembershipError, MemoryNetwork, Node, NodeRole};
 use coracle_wait::until;
 
 use crate::common::{DEADLINE, leader};
@@ -21,7 +21,7 @@ async fn forwarded_calls_change_only_their_own_group() {
     let (added, id) = tokio::join!(hosts[2].group(7).standby().start(), async {
         loop {
             match follower.join(&hosts[2].addresses()[0], JoinRole::Voter).await {
-                Err(JoinError::Unreachable { .. }) => tokio::task::yield_now().await,
+                Err(MembershipError::Unreachable { .. }) => tokio::task::yield_now().await,
                 joined => break joined.unwrap(),
             }
         }

@@ -255,7 +255,7 @@ impl Host {
 }
 
 fn is_key_value(node: &Node) -> bool {
-    node.machine_id().kind == coracle::storage::MachineKind::KeyValue
+    node.group().machine_id().kind == coracle::storage::MachineKind::KeyValue
 }
 
 async fn append(node: &Node, text: &str) {
@@ -266,7 +266,7 @@ async fn append(node: &Node, text: &str) {
     } else if let Ok(table) = node.typed::<TypedExternal<Table>>() {
         table.propose(text.to_owned()).await.unwrap();
     } else {
-        node.catch_up().await.unwrap();
+        node.group().catch_up().await.unwrap();
         node.propose(text.to_owned()).await.unwrap();
     }
 }
@@ -281,7 +281,7 @@ async fn read(node: &Node) -> String {
     if let Ok(table) = node.typed::<TypedExternal<Table>>() {
         return table.query(()).await.unwrap();
     }
-    node.catch_up().await.unwrap();
+    node.group().catch_up().await.unwrap();
     String::from_utf8(node.query("", Consistency::Stale).await.unwrap().data.to_vec()).unwrap()
 }
 
@@ -320,7 +320,7 @@ async fn backup_of_any_member_restores_into_a_new_cluster() {
         backup.blocking_write_to(&mut bytes).unwrap();
         let host = Host::new(state());
         let restored = Recovery::from_store(host.store.clone()).unwrap().restore(1, &bytes[..]).unwrap();
-        assert_eq!((restored.data_index, &restored.machine), (index, follower.machine_id()));
+        assert_eq!((restored.data_index, &restored.machine), (index, follower.group().machine_id()));
         assert_ne!(Some(restored.cluster), follower.status().cluster);
         host.check_cluster("ab", Host::new(state())).await;
     })

@@ -4,7 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use coracle::{
     Builder, Detail, Groups, JoinRole, MemoryNetwork, Node, NodeEvent, ProblemKind, Recovery, RecoveryError,
-    RequestError, StopReason,
+    StopReason,
     level::{Error, machine::Verdict},
     open_store,
     storage::Store,
@@ -162,7 +162,7 @@ async fn c38_node_that_has_never_seen_the_store_does_not_create_another() {
     assert!(refused.contains("key-value store"), "{refused}");
     // The only node with the store leaves the main group, and is stopped although the call has failed.
     let first = cluster.node(0).id();
-    assert_eq!(cluster.node(0).leave(first).await, Err(RequestError::Unknown));
+    assert_eq!(cluster.node(0).leave(first).await, Err(coracle::MembershipError::Unknown));
     cluster.stop(0).await;
 
     cluster.reconfigure(combined);
@@ -308,7 +308,7 @@ async fn either_handle_keeps_the_node_running_and_a_shutdown_releases_its_direct
         builder().hold_format(15).build().await.unwrap().shutdown().await;
         for earlier in 0..2 {
             let node = builder().build().await.unwrap();
-            let weak = node.downgrade();
+            let weak = node.group().downgrade();
             let db = node.db();
             drop(node);
             assert_eq!(db.increment("writes", 1).await.unwrap(), earlier + 1);

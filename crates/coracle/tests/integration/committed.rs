@@ -52,7 +52,7 @@ async fn every_node_streams_the_same_commands_and_never_an_uncommitted_one() {
 async fn live_commands_arrive_without_waiting_for_a_timer() {
     let cluster = TestCluster::start_with(1, |_, builder| with_text(builder)).await;
     let node = cluster.node(0);
-    let mut subscription = node.subscribe(node.applied_index().next());
+    let mut subscription = node.subscribe(node.group().applied_index().next());
     for _ in 0..10 {
         let index = node.propose("x").await.unwrap().index;
         let replied = tokio::time::Instant::now();

@@ -14,10 +14,8 @@ use std::{
 
 use crate::common::{DEADLINE, get, leader};
 use coracle::{
-    BuildError, Builder, Groups, JoinError, JoinRefusal, JoinRole, MemoryNetwork, Node, RequestError, StartError,
-    StopReason,
-    core::{NodeId, RejectReason},
-    transport::Address,
+    BuildError, Builder, Groups, JoinRefusal, JoinRole, MembershipError, MemoryNetwork, Node, StartError, StopReason,
+    core::NodeId, transport::Address,
 };
 use coracle_storage_memory::MemoryStore;
 use coracle_wait::until;
@@ -37,14 +35,16 @@ async fn on_leader<T, F: Future<Output = Option<T>>>(nodes: &[Node], what: &str,
 }
 
 /// Adds the node at `address` to the cluster, as soon as the node responds.
-async fn invite(nodes: &[Node], address: &str) -> Result<NodeId, JoinError> {
+async fn invite(nodes: &[Node], address: &str) -> Result<NodeId, MembershipError> {
     let (address, start): (Address, Instant) = (address.parse().unwrap(), Instant::now());
     on_leader(nodes, "joining", |leader| {
         let address = address.clone();
         async move {
             match leader.join(&address, JoinRole::Voter).await {
-                Err(JoinError::NotLeader { .. } | JoinError::ChangeInProgress | JoinError::Unknown) => None,
-                Err(JoinError::Unreachable { .. }) if start.elapsed() < DEADLINE / 2 => None,
+                Err(
+                    MembershipError::NotLeader { .. } | MembershipError::ChangeInProgress | MembershipError::Unknown,
+                ) => None,
+                Err(MembershipError::Unreachable { .. }) if start.elapsed() < DEADLINE / 2 => None,
                 result => Some(result),
             }
         }
@@ -59,10 +59,9 @@ async fn leave(nodes: &[Node], id: NodeId) {
         }
         match leader.leave(id).await {
             Ok(_) => Some(()),
-            Err(
-                RequestError::Rejected(RejectReason::NotLeader { .. } | RejectReason::ChangeInProgress)
-                | RequestError::Unknown,
-            ) => None,
+            Err(MembershipError::NotLeader { .. } | MembershipError::ChangeInProgress | MembershipError::Unknown) => {
+                None
+            }
             Err(error) => panic!("{error}"),
         }
     })

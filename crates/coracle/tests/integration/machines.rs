@@ -5,8 +5,8 @@ use std::{fs, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use coracle::{
-    BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinError, JoinRefusal,
-    JoinRole, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
+    BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinRefusal, JoinRole,
+    MembershipError, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
     core::{Base, EntryBatch, GroupId, Index, NodeId},
     level::{
         machine::{LevelMachine, LevelOptions},
@@ -21,6 +21,7 @@ use coracle::{
 };
 use coracle_node::recorded_machine;
 use coracle_replica::{Envelope, Inquiry, JoinAnswer, Wire};
+use coracle_transport::{RefusalScope, RemoteProcess};
 use coracle_wait::until;
 use tokio::{sync::watch, time::timeout};
 
@@ -336,14 +337,14 @@ async fn c28_node_with_a_different_state_machine_neither_joins_nor_is_invited() 
     let invited = timeout(DEADLINE, async {
         loop {
             match leader.join(&Address::memory(5), JoinRole::Voter).await {
-                Err(JoinError::Unreachable { .. }) => tokio::task::yield_now().await,
+                Err(MembershipError::Unreachable { .. }) => tokio::task::yield_now().await,
                 decided => return decided,
             }
         }
     });
     let invited = invited.await.unwrap();
     assert!(
-        matches!(invited, Err(JoinError::Refused { refusal: JoinRefusal::StateMachine { .. }, .. })),
+        matches!(invited, Err(MembershipError::Refused { refusal: JoinRefusal::StateMachine { .. }, .. })),
         "{invited:?}"
     );
     standby.abort();
@@ -379,14 +380,21 @@ impl Host for OldMember {
     fn hello(&self) -> Hello {
         Hello { version: PROTOCOL_VERSION, features: 3, boot_nonce: 1, groups: Vec::new() }
     }
-    fn hosts(&self, _: GroupId) -> Option<NodeId> {
+    fn replica(&self, _: GroupId) -> Option<(NodeId, u64)> {
         None
     }
-    fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
         Ok(())
     }
     fn receive(&self, _: Vec<Frame>) {}
     fn unreachable(&self, _: GroupId, _: NodeId) {}
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+    fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+        Vec::new()
+    }
+    fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
     fn answer(&self, question: Bytes) -> Bytes {
         Inquiry::decode(&question).map(|_| JoinAnswer::Refused(JoinRefusal::Founding).encode()).unwrap_or_default()
     }

@@ -13,9 +13,10 @@ use std::{
 
 use crate::common::{DEADLINE, build_all, get, leader};
 use coracle::{
-    BuildError, Builder, Detail, FoundingRefusal, MemoryNetwork, Node, NodeEvent, Observation, RequestError,
-    StartError, StopReason,
+    BuildError, Builder, Detail, FoundingRefusal, MemoryNetwork, Node, Observation, RequestError, StartError,
+    StopReason,
     core::{RejectReason, Role},
+    level::store::KvExt,
     level::{
         Error, ReadAt,
         store::{Answer, Call, Pipeline, ScanSpec},
@@ -314,23 +315,6 @@ async fn the_status_lists_the_members_and_the_leader() {
         assert_eq!(status.members.iter().filter(|member| member.progress.is_some()).count() > 0, at == first);
         assert_eq!((status.engine.as_str(), status.durability.to_string().as_str()), ("memory", "volatile"));
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_last_event_is_the_nodes_end() {
-    let nodes = cluster(&MemoryNetwork::new(), &stores(1)).await;
-    #[expect(deprecated, reason = "released programs use this channel")]
-    let mut events = nodes[0].events();
-    nodes[0].shutdown().await;
-    let mut last = None;
-    while let Ok(event) = events.recv().await {
-        let is_last = matches!(event, NodeEvent::Stopped(_));
-        last = Some(event);
-        if is_last {
-            break;
-        }
-    }
-    assert_eq!(last, Some(NodeEvent::Stopped(StopReason::Shutdown)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@ use coracle::{
     level::{
         Error, KeyRange, ReadAt, Revision,
         auth::{UserChange, UserCommand, UserRole},
-        store::{Call, Kv, KvPipeline, ReadRequest, ScanSpec},
+        store::{Call, Kv, KvExt, KvPipeline, ReadRequest, ScanSpec},
     },
 };
 use tokio::time::timeout;

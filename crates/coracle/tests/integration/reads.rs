@@ -7,6 +7,7 @@ use crate::common::{DEADLINE, build_all, leader};
 use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
+    level::store::KvExt,
     level::{Error, ReadAt},
 };
 

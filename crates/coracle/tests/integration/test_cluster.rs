@@ -122,8 +122,8 @@ async fn crash_loses_unflushed_state_and_stop_keeps_it() {
     cluster.isolate(1);
     cluster.crash(0).await;
     cluster.stop(1).await;
-    assert!(cluster.restart(0).await.applied_index().0 < written.0);
-    assert!(cluster.restart(1).await.applied_index().0 >= written.0);
+    assert!(cluster.restart(0).await.group().applied_index().0 < written.0);
+    assert!(cluster.restart(1).await.group().applied_index().0 >= written.0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -376,6 +376,6 @@ async fn paused_clock_waits_for_file_storage() {
 async fn a_ping_takes_one_round_trip() {
     let cluster = TestCluster::start(3).await;
     cluster.delay(1, Duration::from_millis(150));
-    let ping = cluster.node(0).ping(cluster.node(1).id()).await.unwrap();
+    let ping = cluster.node(0).group().ping(cluster.node(1).id()).await.unwrap();
     assert!((300..310).contains(&ping.round_trip.as_millis()) && ping.clock_skew_us.is_some(), "{ping:?}");
 }

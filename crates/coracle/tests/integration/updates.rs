@@ -13,6 +13,7 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
     core::Index,
+    level::store::KvExt,
     level::{
         Error, KeyRange, Level, Outcome, Prefix, ReadAt, Step, Transaction,
         store::{Answer, Call, ReadRequest, ReadResponse, ScanSpec, WatchSpec, WriteRequest, WriteResponse},

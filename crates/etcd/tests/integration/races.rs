@@ -121,7 +121,8 @@ struct LateNotice {
     is_anonymous: bool,
 }
 
-impl store::Backend for LateNotice {
+#[async_trait::async_trait]
+impl store::Kv for LateNotice {
     async fn call(&self, call: Call) -> Result<Answer> {
         let reads_events = matches!(call, Call::Lookup { lookup: ReadRequest::Events(_), .. });
         if self.is_anonymous && reads_events && !self.table().is_empty() {
@@ -198,7 +199,8 @@ async fn watcher_gets_no_event_that_follows_the_loss_of_its_access() {
 
 struct SlowStore(Arc<dyn Kv>);
 
-impl store::Backend for SlowStore {
+#[async_trait::async_trait]
+impl store::Kv for SlowStore {
     async fn call(&self, call: Call) -> Result<Answer> {
         sleep(IDLE).await;
         self.0.call(call).await

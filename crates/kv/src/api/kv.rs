@@ -29,7 +29,7 @@ pub enum ReadAt {
     Bounded(Duration),
     /// Reads the serving node's local state, which may be stale.
     Stale,
-    /// Reads at a revision returned by [`Kv::snapshot`] or [`WriteRequest::Pin`], or at any revision in the
+    /// Reads at a revision returned by [`Call::Snapshot`] or [`WriteRequest::Pin`], or at any revision in the
     /// [history](crate::history). A lagging node catches up first.
     Revision(Revision),
 }
@@ -92,72 +92,35 @@ pub struct ScanPage {
 
 /// An ordered key-value store, as a trait object. Most applications use it through [`Level`](crate::Level).
 ///
-/// Failed calls are not necessarily retried; [`Error`] tells whether a retry is safe.
-/// To write a new store, implement [`Backend`](crate::store::Backend), which provides this trait.
+/// Every read and write goes through [`call`](Kv::call), which is all that a store or a wrapper has to implement.
+/// [`KvExt`] has typed shorthands for it.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use coracle_level::{Error, Result, store::{Answer, Call, Kv}};
+///
+/// struct ReadOnly(Arc<dyn Kv>);
+///
+/// #[async_trait::async_trait]
+/// impl Kv for ReadOnly {
+///     async fn call(&self, call: Call) -> Result<Answer> {
+///         if call.read_at().is_none() {
+///             return Err(Error::PermissionDenied("the store is read-only".to_owned()));
+///         }
+///         self.0.call(call).await
+///     }
+/// }
+/// ```
 #[async_trait]
 pub trait Kv: Send + Sync {
-    /// Executes any call. The typed methods below are shorthands for it.
-    async fn call(&self, call: Call) -> Result<Answer> {
-        // This default serves stores that implement the typed methods directly instead of `Backend`.
-        match call {
-            Call::GetMany { at, keys } => self.get_many(at, keys).await.map(Answer::Values),
-            Call::ContainsMany { at, keys } => self.contains_many(at, keys).await.map(Answer::Contained),
-            Call::Page { at, scan } => self.page(at, scan).await.map(Answer::Page),
-            Call::Commit { txn, once } => self.commit(txn, once).await.map(Answer::Committed),
-            Call::Update { update, once } => self.update(update, once).await.map(Answer::Updated),
-            Call::Lookup { at, lookup } => self.lookup(at, lookup).await.map(Answer::Found),
-            Call::Snapshot { hold } => self.snapshot(hold).await.map(Answer::Snapshot),
-            Call::Release(revision) => self.release(revision).await.map(|()| Answer::Done),
-            Call::OpenSession => self.open_session().await.map(Answer::Session),
-            Call::CloseSession(session) => self.close_session(session).await.map(|()| Answer::Done),
-            Call::After { .. } => Err(Error::not_implemented("ordered writes")),
-            Call::Capped { .. } => Err(Error::not_implemented("capped reads")),
-        }
-    }
-
-    /// Reads several keys at one revision. Results are in the same order as `keys`.
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>>;
-
-    /// Checks whether several keys exist at one revision. Results are in the same order as `keys`.
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>>;
-
-    /// Returns one page of a scan.
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>>;
-
-    /// Applies an unconditional write. With `once`, a retry returns the first attempt's result.
-    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `call` with `Call::write`"))]
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed>;
-
-    /// Takes a snapshot of the latest revision, for reads with [`ReadAt::Revision`].
-    /// The snapshot expires once it has been idle for `hold`.
-    async fn snapshot(&self, hold: Duration) -> Result<Revision>;
-
-    /// Releases a snapshot taken with [`Kv::snapshot`]. Release each snapshot only once.
-    /// Only an admin can release another user's snapshot.
-    async fn release(&self, revision: Revision) -> Result<()>;
-
-    /// Opens a session, for writes with an [`IdempotencyKey`].
-    async fn open_session(&self) -> Result<SessionId>;
-
-    /// Closes a session.
-    async fn close_session(&self, session: SessionId) -> Result<()>;
+    /// Executes a call. Implementations need not retry: [`Error`] tells the caller whether a retry is safe.
+    async fn call(&self, call: Call) -> Result<Answer>;
 
     /// Returns a pipeline, which keeps many calls in flight more cheaply than one future per call.
     /// Returns `None` if the store does not support pipelining.
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
         None
-    }
-
-    /// Executes a transaction, or changes a lease or a pin. With `once`, a retry returns the first attempt's result.
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        let _ = (update, once);
-        Err(Error::not_implemented("transactions"))
-    }
-
-    /// Reads key or lease metadata, or opens a scan.
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        let _ = (at, lookup);
-        Err(Error::not_implemented("lookups"))
     }
 
     /// Watches a key range for changes.
@@ -180,8 +143,71 @@ pub trait Kv: Send + Sync {
 
     /// Returns the replica behind the store, or `None` if it does not run in this process. Its state can be read
     /// without calling the store, so a wrapper that restricts reads should keep the default.
-    #[doc(hidden)]
     fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
         None
     }
 }
+
+/// Typed shorthands for [`Kv::call`], which every store has.
+pub trait KvExt: Kv {
+    /// Reads several keys at one revision. Results are in the same order as `keys`.
+    fn get_many(
+        &self,
+        at: ReadAt,
+        keys: Vec<Bytes>,
+    ) -> impl Future<Output = Result<Versioned<Vec<Option<Value>>>>> + Send {
+        async move { self.call(Call::GetMany { at, keys }).await?.try_into() }
+    }
+
+    /// Checks whether several keys exist at one revision. Results are in the same order as `keys`.
+    fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> impl Future<Output = Result<Versioned<Vec<bool>>>> + Send {
+        async move { self.call(Call::ContainsMany { at, keys }).await?.try_into() }
+    }
+
+    /// Returns one page of a scan.
+    fn page(&self, at: ReadAt, scan: ScanSpec) -> impl Future<Output = Result<Versioned<ScanPage>>> + Send {
+        async move { self.call(Call::Page { at, scan }).await?.try_into() }
+    }
+
+    /// Applies an unconditional write. With `once`, a retry returns the first attempt's result.
+    fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> impl Future<Output = Result<Committed>> + Send {
+        async move { self.call(Call::Commit { txn, once }).await?.try_into() }
+    }
+
+    /// Executes a transaction, or changes a lease or a pin. With `once`, a retry returns the first attempt's result.
+    fn update(
+        &self,
+        update: WriteRequest,
+        once: Option<IdempotencyKey>,
+    ) -> impl Future<Output = Result<WriteResponse>> + Send {
+        async move { self.call(Call::Update { update, once }).await?.try_into() }
+    }
+
+    /// Reads key or lease metadata, or opens a scan.
+    fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> impl Future<Output = Result<Versioned<ReadResponse>>> + Send {
+        async move { self.call(Call::Lookup { at, lookup }).await?.try_into() }
+    }
+
+    /// Takes a snapshot of the latest revision, for reads with [`ReadAt::Revision`].
+    /// The snapshot expires once it has been idle for `hold`.
+    fn snapshot(&self, hold: Duration) -> impl Future<Output = Result<Revision>> + Send {
+        async move { self.call(Call::Snapshot { hold }).await?.try_into() }
+    }
+
+    /// Releases a snapshot. Release each snapshot only once. Only an admin can release another user's snapshot.
+    fn release(&self, revision: Revision) -> impl Future<Output = Result<()>> + Send {
+        async move { self.call(Call::Release(revision)).await.map(drop) }
+    }
+
+    /// Opens a session, for writes with an [`IdempotencyKey`].
+    fn open_session(&self) -> impl Future<Output = Result<SessionId>> + Send {
+        async move { self.call(Call::OpenSession).await?.try_into() }
+    }
+
+    /// Closes a session.
+    fn close_session(&self, session: SessionId) -> impl Future<Output = Result<()>> + Send {
+        async move { self.call(Call::CloseSession(session)).await.map(drop) }
+    }
+}
+
+impl<K: Kv + ?Sized> KvExt for K {}

@@ -1,10 +1,8 @@
 //! Types and traits shared by callers and stores. This folder depends on neither `machine` nor `db`.
 
-pub mod backend;
 mod backoff;
 mod call;
 pub mod collection;
-mod compat;
 mod error;
 pub mod history;
 mod kv;
@@ -12,6 +10,7 @@ pub mod limits;
 mod list;
 pub mod packed;
 mod pipeline;
+mod plain;
 pub mod procedure;
 mod range;
 mod ranking;
@@ -28,7 +27,7 @@ pub use coracle_tables::{
 };
 
 pub use self::{
-    backoff::*, call::*, compat::*, error::*, kv::*, limits::Limits, list::*, pipeline::*, range::*, ranking::*,
+    backoff::*, call::*, error::*, kv::*, limits::Limits, list::*, pipeline::*, plain::*, range::*, ranking::*,
     transaction::*, user::*, watch::*,
 };
 pub use self::{

@@ -12,7 +12,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 
 use crate::{
     api::{
-        ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
+        ChangeStream, Changes, Error, Kv, KvExt, ReadAt, ReadRequest, Result, Revision, WatchSpec,
         history::{Event, EventPage, EventQuery, Position},
     },
     internal::probes,

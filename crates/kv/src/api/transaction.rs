@@ -258,7 +258,7 @@ pub enum StepResult {
     Branch(bool),
 }
 
-/// A write request for [`Kv::update`](crate::store::Kv::update).
+/// A write request for [`KvExt::update`](crate::store::KvExt::update).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum WriteRequest {
@@ -346,7 +346,7 @@ impl Outcome {
     }
 }
 
-/// A read request for [`Kv::lookup`](crate::store::Kv::lookup).
+/// A read request for [`KvExt::lookup`](crate::store::KvExt::lookup).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReadRequest {

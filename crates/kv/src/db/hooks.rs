@@ -1,13 +1,6 @@
 //! Hooks that run before and after a handle's writes.
 
-use std::{
-    cmp::Reverse,
-    fmt,
-    marker::PhantomData,
-    mem,
-    panic::{RefUnwindSafe, UnwindSafe},
-    sync::Arc,
-};
+use std::{cmp::Reverse, fmt, marker::PhantomData, mem, sync::Arc};
 
 use bytes::Bytes;
 
@@ -129,10 +122,6 @@ impl Hook {
 /// immutable, so a write without hooks costs a single check.
 #[derive(Clone, Default)]
 pub(crate) struct Hooks(Option<Arc<[Arc<Hook>]>>);
-
-// A batch contains hooks, and was unwind safe in earlier releases.
-impl UnwindSafe for Hooks {}
-impl RefUnwindSafe for Hooks {}
 
 impl fmt::Debug for Hooks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -16,7 +17,10 @@ use super::{
     lease::{LeaseState, after},
     session::Shared,
 };
-use crate::api::{Error, LeaseId, Result, WriteRequest, WriteResponse};
+use crate::{
+    api::KvExt,
+    api::{Error, LeaseId, Result, WriteRequest, WriteResponse},
+};
 
 /// Maximum number of leases in a request, unless the node's limit is lower.
 const BATCH_MAX: usize = 10_000;
@@ -147,7 +151,8 @@ async fn renew(shared: Arc<Shared>, leases: Vec<Arc<LeaseState>>) {
         let pause = (ttl / SHARED).min(RETRY_MAX);
         leases.iter().for_each(|lease| shared.keeper.add_at(&shared, Instant::now() + pause, lease));
     };
-    let mut request = shared.kv().update(WriteRequest::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None);
+    let mut request =
+        pin!(shared.kv().update(WriteRequest::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None));
     let response = timeout((ttl / RENEWALS).max(ATTEMPT_MIN), &mut request).await;
     let is_late = response.is_err();
     let response = match response {
@@ -205,7 +210,8 @@ mod tests {
     #[derive(Default)]
     struct Granting(AtomicU64);
 
-    impl api::backend::Backend for Granting {
+    #[async_trait::async_trait]
+    impl api::Kv for Granting {
         async fn call(&self, call: Call) -> api::Result<Answer> {
             let id = self.0.fetch_add(1, Ordering::Relaxed) + 1;
             Ok(match call {

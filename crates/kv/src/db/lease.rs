@@ -13,7 +13,10 @@ use tokio::{
 };
 
 use super::{Level, retrying_kv::RetryingKv};
-use crate::api::{Error, Expiry, LeaseId, LeaseStatus, ReadAt, ReadRequest, Result, WriteRequest};
+use crate::{
+    api::KvExt,
+    api::{Error, Expiry, LeaseId, LeaseStatus, ReadAt, ReadRequest, Result, WriteRequest},
+};
 
 /// A handle to a lease. Keys [attached to it](Level::put_with) are deleted when it expires or is revoked.
 ///

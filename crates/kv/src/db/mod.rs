@@ -3,7 +3,6 @@
 mod batch;
 mod clear;
 pub(crate) mod codec;
-mod compat;
 mod conditional;
 mod failure;
 mod history;
@@ -56,7 +55,9 @@ use self::{
     retrying_kv::{Reader, RetryingKv},
     snapshot::PinnedRevision,
 };
-use crate::api::{Committed, Error, KeyRange, Kv, ReadAt, ReadRequest, Result, Revision, Step, Value, Versioned, copy};
+use crate::api::{
+    Committed, Error, KeyRange, Kv, KvExt, ReadAt, ReadRequest, Result, Revision, Step, Value, Versioned, copy,
+};
 
 /// A handle to a key-value store. Clones are cheap and share a session pool.
 ///

@@ -17,7 +17,7 @@ use super::{
     snapshot::PinnedRevision,
 };
 use crate::api::{
-    Error, Kv, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, Value, Versioned,
+    Error, Kv, KvExt, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, Value, Versioned,
 };
 
 /// Number of scans after which a handle tries a rejected [`ReadRequest::Open`] again.

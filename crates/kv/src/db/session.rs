@@ -9,7 +9,7 @@ use super::{
     retry::{Attempts, HandleOptions},
     session_pool::{AbandonedWrite, SessionHost, SessionPool},
 };
-use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
+use crate::api::{Call, Error, IdempotencyKey, Kv, KvExt, Result, SessionId};
 
 /// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions).
 /// Clones share the pool.

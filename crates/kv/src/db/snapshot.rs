@@ -18,7 +18,7 @@ use super::{
     scan::Scan,
 };
 use crate::{
-    api::{KeyRange, Kv, ReadAt, Result, Revision, copy, limits::HOLD_MAX},
+    api::{KeyRange, Kv, KvExt, ReadAt, Result, Revision, copy, limits::HOLD_MAX},
     db::{Sublevel, Typed},
 };
 
@@ -122,7 +122,7 @@ impl Snapshot {
     /// holds the same revision.
     ///
     /// # Errors
-    /// Any error from [`Kv::release`], which is not retried. The snapshot then expires on its own.
+    /// Any error from [`KvExt::release`], which is not retried. The snapshot then expires on its own.
     pub async fn release(self) -> Result<()> {
         if !self.pin.start_release() {
             return Ok(());

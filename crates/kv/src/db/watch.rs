@@ -12,7 +12,10 @@ use futures_core::Stream;
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
 use super::{Level, retry::Attempts, retrying_kv::RetryingKv, watch_events::Health};
-use crate::api::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result, Revision, WatchSpec};
+use crate::{
+    api::KvExt,
+    api::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result, Revision, WatchSpec},
+};
 
 /// A stream of changes to a key range, in log order. Each item holds the changes from one log entry.
 ///

@@ -12,7 +12,10 @@ use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::{Watch, retry::Attempts};
-use crate::api::{Changes, Error, ReadAt, Result};
+use crate::{
+    api::KvExt,
+    api::{Changes, Error, ReadAt, Result},
+};
 
 /// Pause after a failed connection check.
 const CHECK_PAUSE: Duration = Duration::from_millis(500);

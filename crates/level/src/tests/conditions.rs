@@ -104,11 +104,3 @@ async fn old_store_rejects_new_operations_and_executes_the_others() {
     assert_eq!(db.get_many(["a", "writes"]).await.unwrap(), [Some(copy("1")), Some(copy("1"))]);
     assert_eq!(db.count(..).await, Ok(2));
 }
-
-#[test]
-#[should_panic(expected = "cannot hold an expiry")]
-fn batch_with_an_expiry_does_not_lose_it() {
-    let mut batch = WriteBatch::new();
-    batch.put("a", "1").put_with("b", "2", LONG);
-    let _ = Txn::from(batch);
-}

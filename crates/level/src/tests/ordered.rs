@@ -13,7 +13,10 @@ use coracle_storage::StateMachine;
 use parking_lot::MutexGuard;
 
 use super::support::*;
-use crate::machine::{command::encode_ordered, map_store::MapStore};
+use crate::{
+    machine::{command::encode_ordered, map_store::MapStore},
+    wire::{Command, CommandReply, decode_reply, encode_command},
+};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fate {
@@ -90,39 +93,22 @@ impl State {
 
 #[async_trait]
 impl Kv for Network {
-    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        unreachable!("writers do not read")
-    }
-
-    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        unreachable!("writers do not read")
-    }
-
-    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Versioned<ScanPage>> {
-        unreachable!("writers do not read")
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.state().send(encode_command(&Command::Txn { txn, once }))
-    }
-
-    async fn snapshot(&self, _: Duration) -> Result<Revision> {
-        unreachable!("writers do not read")
-    }
-
-    async fn release(&self, _: Revision) -> Result<()> {
-        unreachable!("writers do not read")
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        match self.state().apply(encode_command(&Command::OpenSession { limits: SessionLimits::default() }))? {
-            CommandReply::SessionOpened(session) => Ok(session),
-            other => panic!("expected a session, got {other:?}"),
+    async fn call(&self, call: Call) -> Result<Answer> {
+        match call {
+            Call::Commit { txn, once } => {
+                self.state().send(encode_command(&Command::Txn { txn, once })).map(Answer::Committed)
+            }
+            Call::OpenSession => {
+                match self.state().apply(encode_command(&Command::OpenSession { limits: SessionLimits::default() }))? {
+                    CommandReply::SessionOpened(session) => Ok(Answer::Session(session)),
+                    other => panic!("expected a session, got {other:?}"),
+                }
+            }
+            Call::CloseSession(session) => {
+                self.state().apply(encode_command(&Command::CloseSession { session })).map(|_| Answer::Done)
+            }
+            _ => Err(Error::Unsupported("only plain writes".to_owned())),
         }
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.state().apply(encode_command(&Command::CloseSession { session })).map(drop)
     }
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
@@ -153,8 +139,8 @@ impl Pipeline for Link {
                 Call::After { previous, write } => (Some(previous), *write),
                 call => (None, call),
             };
+            let checked = Limits::default().check_call(&call);
             let Call::Commit { txn, once: Some(once) } = call else { panic!("expected a commit in a session") };
-            let checked = Limits::default().check(&txn);
             let command = encode_command(&Command::Txn { txn, once: Some(once) });
             let command = previous.map_or(command.clone(), |previous| encode_ordered(once.session, previous, &command));
             self.answers.push((number, checked.and_then(|()| state.send(command)).map(Answer::Committed)));

@@ -16,7 +16,14 @@ pub(super) use futures_util::{StreamExt, TryStreamExt};
 pub(super) use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(super) use crate::{api::*, handle::*, store::OrderedWriter, *};
+pub(super) use crate::{
+    api::*,
+    codec::*,
+    handle::*,
+    machine::{LevelMachine, LevelOptions},
+    store::OrderedWriter,
+    *,
+};
 
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
@@ -54,6 +61,10 @@ pub(super) struct Faulty {
 }
 
 impl Faulty {
+    fn next_fault(&self) -> Option<Fault> {
+        self.faults.lock().pop_front()
+    }
+
     pub(super) fn new(faults: impl IntoIterator<Item = Fault>) -> Arc<Faulty> {
         Faulty::on(MemoryKv::new(), faults)
     }
@@ -135,43 +146,51 @@ impl Faulty {
 
 #[async_trait]
 impl Kv for Faulty {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        match self.faults.lock().pop_front() {
-            Some(Fault::Before(error) | Fault::After(error)) => return Err(error),
-            Some(Fault::Gate) | None => {}
+    async fn call(&self, call: Call) -> Result<Answer> {
+        match call {
+            Call::GetMany { at, .. } => match self.next_fault() {
+                Some(Fault::Before(error) | Fault::After(error)) => Err(error),
+                Some(Fault::Gate) | None => self.node(at).call(call).await,
+            },
+            Call::ContainsMany { .. } if self.is_leaderless.load(Ordering::SeqCst) => Err(unavailable()),
+            Call::ContainsMany { .. } => self.kv.call(call).await,
+            Call::Page { at, .. } => {
+                self.pages.fetch_add(1, Ordering::SeqCst);
+                self.node(at).call(call).await
+            }
+            Call::Commit { .. } => self.write(self.kv.call(call)).await,
+            Call::Update { .. } => {
+                self.check_version()?;
+                self.write(self.kv.call(call)).await
+            }
+            Call::Lookup { at, .. } => {
+                self.lookups.fetch_add(1, Ordering::SeqCst);
+                self.check_version()?;
+                let answer = self.node(at).call(call).await?;
+                if matches!(&answer, Answer::Found(Versioned { value: ReadResponse::Opened(page), .. }) if page.more) {
+                    self.snapshots.fetch_add(1, Ordering::SeqCst);
+                }
+                Ok(answer)
+            }
+            Call::Snapshot { .. } => {
+                self.snapshots.fetch_add(1, Ordering::SeqCst);
+                self.kv.call(call).await
+            }
+            Call::Release(_) => {
+                let answer = self.kv.call(call).await?;
+                self.releases.fetch_add(1, Ordering::SeqCst);
+                Ok(answer)
+            }
+            Call::OpenSession => {
+                self.sessions.fetch_add(1, Ordering::SeqCst);
+                self.kv.call(call).await
+            }
+            Call::CloseSession(_) => {
+                self.sessions.fetch_sub(1, Ordering::SeqCst);
+                self.kv.call(call).await
+            }
+            _ => Err(Error::Unsupported("ordered writes and capped reads".to_owned())),
         }
-        self.node(at).get_many(at, keys).await
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        if self.is_leaderless.load(Ordering::SeqCst) {
-            return Err(unavailable());
-        }
-        self.kv.contains_many(at, keys).await
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        self.pages.fetch_add(1, Ordering::SeqCst);
-        self.node(at).page(at, scan).await
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.write(self.kv.commit(txn, once)).await
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        self.check_version()?;
-        self.write(self.kv.update(update, once)).await
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        self.lookups.fetch_add(1, Ordering::SeqCst);
-        self.check_version()?;
-        let read = self.node(at).lookup(at, lookup).await?;
-        if matches!(&read.value, ReadResponse::Opened(page) if page.more) {
-            self.snapshots.fetch_add(1, Ordering::SeqCst);
-        }
-        Ok(read)
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
@@ -181,27 +200,6 @@ impl Kv for Faulty {
         }
         let broken = futures_util::stream::iter([Err(unavailable())]);
         Box::pin(self.kv.watch(spec).take(self.watch_items.load(Ordering::SeqCst)).chain(broken))
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.snapshots.fetch_add(1, Ordering::SeqCst);
-        self.kv.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        self.kv.release(revision).await?;
-        self.releases.fetch_add(1, Ordering::SeqCst);
-        Ok(())
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        self.sessions.fetch_add(1, Ordering::SeqCst);
-        self.kv.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.sessions.fetch_sub(1, Ordering::SeqCst);
-        self.kv.close_session(session).await
     }
 }
 

@@ -13,7 +13,7 @@ use coracle_kv::{
     Error, HandleOptions, ReadAt, Result, Revision,
     history::{EventPage, EventQuery, Position},
     internal::{retry, simulator::limit},
-    store::{Kv, ReadRequest},
+    store::{Kv, KvExt, ReadRequest},
 };
 use parking_lot::Mutex;
 use tokio::{

@@ -30,8 +30,9 @@ use crate::{
         shared_state::SharedNodeState,
     },
     handle::{
-        Node,
-        forward::{Answer, Attempts, Failure, Operation, describe_not_leader},
+        Group,
+        forward::{Answer, Attempts, Failure, Operation},
+        membership_error::MembershipError,
     },
 };
 
@@ -41,83 +42,17 @@ const SILENCE_MIN: Duration = Duration::from_secs(1);
 const PROMOTION_POLL_MIN: Duration = Duration::from_millis(5);
 const PROMOTION_POLL_MAX: Duration = Duration::from_millis(500);
 
-/// Error from [`Node::join`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum JoinError {
-    /// The request could not be forwarded: there is no leader, or the leader runs version 0.1.1 or older.
-    #[error("{}", describe_not_leader(*leader))]
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<NodeId>,
-        /// The leader's client address, if known.
-        client_address: Option<String>,
-    },
-    /// The node is unreachable or not ready.
-    #[error("no response from the node at {address}: {reason}")]
-    Unreachable {
-        /// The node's address.
-        address: String,
-        /// The reason.
-        reason: String,
-    },
-    /// The node or the cluster refused the join.
-    #[error("cannot add the node at {address}: {refusal}")]
-    Refused {
-        /// The node's address.
-        address: String,
-        /// The reason.
-        refusal: JoinRefusal,
-    },
-    /// Another membership change is still in progress. Retry later.
-    #[error("another membership change is in progress: try again later")]
-    ChangeInProgress,
-    /// The leader rejected the change, and the membership is unchanged.
-    #[error("cannot change the membership: {0}")]
-    Rejected(RejectReason),
-    /// The node may or may not have joined. Check the member list.
-    #[error("the outcome of the membership change is unknown")]
-    Unknown,
-    /// The text passed to [`Node::join_at`] is not an address.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-}
-
-/// Error from [`Node::wait_until_voter`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum PromotionError {
-    /// The promotion was aborted, and the member remains a learner.
-    #[error("the node remains a learner: {reason}")]
-    CalledOff {
-        /// The reason.
-        reason: CallOff,
-    },
-    /// The member remains a learner: it joined as one, or a previous leader aborted its promotion.
-    #[error("the node remains a learner: it joined as one, or did not catch up in time")]
-    Learner,
-    /// The node is no longer a member.
-    #[error("the node is no longer a member")]
-    NotMember,
-    /// The member was not promoted in time.
-    #[error("timed out waiting for the node to become a voter")]
-    TimedOut,
-    /// This node has stopped.
-    #[error("this node has stopped")]
-    Stopped,
-}
-
-impl Node {
+impl Group {
     /// Adds the node at `address` to the cluster and waits for the membership change to commit. A new voter starts as a
-    /// learner and is promoted once it has caught up; see [`Node::wait_until_voter`].
-    /// Works on any member, like [`Node::change_membership`].
+    /// learner and is promoted once it has caught up; see [`Group::wait_until_voter`].
+    /// Works on any member, like [`Group::change_membership`].
     ///
     /// Adding an existing member updates its addresses and can promote a learner. It never demotes a voter.
     ///
     /// # Errors
     /// Fails if there is no leader, if the leader cannot reach the other node, if that node refuses, or if the change
     /// fails.
-    pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, JoinError> {
+    pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, MembershipError> {
         let operation = Operation::Join { address: address.to_string(), role };
         let mut attempts = Attempts::new(self);
         let (id, index) = loop {
@@ -130,11 +65,11 @@ impl Node {
         Ok(id)
     }
 
-    /// Like [`Node::join`], but takes an address as the builders do, such as `"/ip4/10.0.0.4/tcp/9490"`.
+    /// Like [`Group::join`], but takes an address as the builders do, such as `"/ip4/10.0.0.4/tcp/9490"`.
     ///
     /// # Errors
-    /// See [`Node::join`]. Also fails if the address is invalid.
-    pub async fn join_at(&self, address: impl ToString, role: JoinRole) -> Result<NodeId, JoinError> {
+    /// See [`Group::join`]. Also fails if the address is invalid.
+    pub async fn join_at(&self, address: impl ToString, role: JoinRole) -> Result<NodeId, MembershipError> {
         let address = address.to_string().parse()?;
         self.join(&address, role).await
     }
@@ -170,17 +105,13 @@ impl Node {
         }
     }
 
-    fn join_error(&self, address: &Address, failure: Failure) -> JoinError {
+    fn join_error(&self, address: &Address, failure: Failure) -> MembershipError {
         let address = address.to_string();
         match failure {
-            Failure::Rejected(RejectReason::NotLeader { leader }) => {
-                JoinError::NotLeader { leader, client_address: leader.and_then(|_| self.leader_client_address()) }
-            }
-            Failure::Rejected(RejectReason::ChangeInProgress) => JoinError::ChangeInProgress,
-            Failure::Rejected(reason) => JoinError::Rejected(reason),
-            Failure::Unreachable(reason) => JoinError::Unreachable { address, reason },
-            Failure::Refused(refusal) => JoinError::Refused { address, refusal },
-            _ => JoinError::Unknown,
+            Failure::Rejected(reason) => self.rejected_change(reason),
+            Failure::Unreachable(reason) => MembershipError::Unreachable { address, reason },
+            Failure::Refused(refusal) => MembershipError::Refused { address, refusal },
+            _ => MembershipError::Unknown,
         }
     }
 
@@ -189,7 +120,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the member remains a learner or `deadline` passes.
-    pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, PromotionError> {
+    pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, MembershipError> {
         let mut status = self.shared.status.clone();
         let mut was_member = false;
         let mut backoff = Backoff::new(PROMOTION_POLL_MIN, PROMOTION_POLL_MAX);
@@ -200,7 +131,7 @@ impl Node {
                         was_member |= status.membership.node(id).is_some();
                         was_member && promotion(status, id).is_some()
                     });
-                    let status = status.await.map_err(|_| PromotionError::Stopped)?;
+                    let status = status.await.map_err(|_| MembershipError::Stopped)?;
                     promotion(&status, id)
                 };
                 let confirmed = match self.on_leader(&Operation::Promotion { id }, async { Ok(own_view) }).await {
@@ -215,14 +146,16 @@ impl Node {
                         self.await_change(index).await;
                         return Ok(index);
                     }
-                    Some(Promotion::CalledOff(reason)) => return Err(PromotionError::CalledOff { reason }),
-                    Some(Promotion::Learner) => return Err(PromotionError::Learner),
-                    Some(Promotion::NotMember) => return Err(PromotionError::NotMember),
+                    Some(Promotion::CalledOff(reason)) => {
+                        return Err(MembershipError::StillLearner { reason: Some(reason) });
+                    }
+                    Some(Promotion::Learner) => return Err(MembershipError::StillLearner { reason: None }),
+                    Some(Promotion::NotMember) => return Err(MembershipError::NotMember),
                     None => sleep(backoff.next_wait()).await,
                 }
             }
         };
-        timeout(deadline, promoted).await.unwrap_or(Err(PromotionError::TimedOut))
+        timeout(deadline, promoted).await.unwrap_or(Err(MembershipError::TimedOut))
     }
 
     /// Starts serving the admin calls that other members forward to this node.

@@ -11,13 +11,13 @@ use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
     cluster::{addresses::Configured, applied::MemberQuestion, background::Background, request_header::Tag},
-    handle::Node,
+    handle::Group,
 };
 
 /// Number of maximum election timeouts for which a start waits for its record. An older leader never updates it.
 const RECORD_TIMEOUTS: u32 = 10;
 
-impl Node {
+impl Group {
     /// Waits for a limited time until the addresses that were added to this node's configuration are in its committed
     /// record. A rolling restart may next remove the only address that the other members know.
     pub(crate) async fn wait_for_added_addresses(&self) {

@@ -19,7 +19,7 @@ use crate::{
 /// Maximum metadata size per node, in bytes. All member records together must fit in 256 KiB.
 const BYTES_MAX: usize = 1024;
 
-/// Error from [`Node::set_metadata`](crate::Node::set_metadata).
+/// Error from [`Group::set_metadata`](crate::Group::set_metadata).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {

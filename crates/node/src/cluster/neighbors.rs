@@ -286,7 +286,7 @@ impl Neighbors {
 
     /// Admits a process at an address that its groups have verified, which excludes copies. A new boot nonce means that
     /// the process has restarted, however briefly it was down.
-    pub(crate) fn admit_process(&self, id: NodeId, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
+    pub(crate) fn admit_boot(&self, id: NodeId, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
         let mut processes = self.processes.lock();
         let is_verified = |neighbor: &&mut Neighbor| addresses.iter().any(|at| neighbor.peer.addresses.contains(at));
         let neighbor = processes.get_mut(&id).filter(is_verified).ok_or(Refusal::NoGroup)?;
@@ -422,7 +422,7 @@ mod tests {
     async fn c17_a_new_boot_nonce_counts_as_a_failure() {
         let (neighbors, inbox) = sharing(3);
         for (boot_nonce, expected) in [(7, 0), (7, 0), (8, 3)] {
-            neighbors.admit_process(PEER, boot_nonce, &[Address::memory(2)]).unwrap();
+            neighbors.admit_boot(PEER, boot_nonce, &[Address::memory(2)]).unwrap();
             assert_eq!(told(&inbox), (expected, 0));
         }
     }
@@ -433,8 +433,8 @@ mod tests {
         let hello = |node| node_state(PROCESS_GROUP.0, node, None).hello();
         assert_eq!((neighbors.admit(&hello(2)), neighbors.admit(&hello(3))), (Ok(()), Err(Refusal::NoGroup)));
         assert!(neighbors.admit(&GroupHello { incarnation: Incarnation(9), ..hello(2) }).is_err());
-        neighbors.admit_process(PEER, 7, &[Address::memory(2)]).unwrap();
-        assert!(neighbors.admit_process(PEER, 8, &[Address::memory(9)]).is_err());
+        neighbors.admit_boot(PEER, 7, &[Address::memory(2)]).unwrap();
+        assert!(neighbors.admit_boot(PEER, 8, &[Address::memory(9)]).is_err());
         assert_eq!(told(&inbox), (0, 0));
     }
 }

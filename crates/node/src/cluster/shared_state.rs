@@ -33,7 +33,6 @@ use crate::{
     io::external::ExternalLink,
     observe::{
         connections::{Connections, Handshake},
-        event::EventChannel,
         measurements::Meter,
         message_totals::MessageTotals,
         observation::Observation,
@@ -65,7 +64,6 @@ pub(crate) struct SharedNodeState {
     pub(crate) symptoms: Mutex<Symptoms>,
     pub(crate) users: KnownUsers,
     pub(crate) activity: watch::Sender<Activity>,
-    pub(crate) events: EventChannel,
     /// Voters that this node may transfer leadership to. Empty unless it leads a group that can be balanced.
     pub(crate) successors: Mutex<Vec<NodeId>>,
     /// The applied index, for command subscriptions. Updated only while a subscription exists.
@@ -172,7 +170,6 @@ impl SharedNodeState {
             symptoms: Mutex::default(),
             users: KnownUsers::default(),
             activity: watch::Sender::new(Activity::Awake),
-            events: EventChannel::default(),
             successors: Mutex::default(),
             applied: watch::Sender::new(Index::ZERO),
             majority_room: watch::Sender::new(u64::MAX),
@@ -234,7 +231,7 @@ impl SharedNodeState {
 
     /// Records the cluster formats that an admitted process supports, and refuses the process if a newer format
     /// is in effect. Returns whether a peer's format has changed.
-    pub(crate) fn admit_format(&self, theirs: &GroupHello, formats: FormatSupport) -> Result<bool, Refusal> {
+    pub(crate) fn admit_version(&self, theirs: &GroupHello, formats: FormatSupport) -> Result<bool, Refusal> {
         let mut state = self.state.lock();
         let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&theirs.node));
         let has_changed = is_peer && state.peer_formats.insert(theirs.node, formats) != Some(formats);
@@ -282,7 +279,7 @@ impl SharedNodeState {
     }
 
     /// Checks whether a process may act as an admitted node: it may have moved, or be a copy.
-    pub(crate) fn admit_process(&self, theirs: &GroupHello, process: Announced) -> Result<(), Refusal> {
+    pub(crate) fn admit_boot(&self, theirs: &GroupHello, process: Announced) -> Result<(), Refusal> {
         let own = self.own();
         let node = theirs.node;
         if node == own.id && process.boot_nonce != own.boot_nonce {
@@ -511,12 +508,12 @@ mod tests {
         let process = |boot_nonce, at| Announced { boot_nonce, addresses: vec![Address::memory(at)] };
         let own = hello(1, Some(5));
         let peer = hello(2, Some(5));
-        assert_eq!(state.admit_process(&own, process(1, 1)), Ok(()), "this process itself");
-        assert_eq!(state.admit_process(&own, process(9, 1)), Err(Refusal::Copied { node: NodeId(1) }));
-        assert_eq!(state.admit_process(&peer, process(9, 2)), Ok(()));
-        assert_eq!(state.admit_process(&peer, process(9, 7)), Err(Refusal::Moved { node: NodeId(2) }));
+        assert_eq!(state.admit_boot(&own, process(1, 1)), Ok(()), "this process itself");
+        assert_eq!(state.admit_boot(&own, process(9, 1)), Err(Refusal::Copied { node: NodeId(1) }));
+        assert_eq!(state.admit_boot(&peer, process(9, 2)), Ok(()));
+        assert_eq!(state.admit_boot(&peer, process(9, 7)), Err(Refusal::Moved { node: NodeId(2) }));
         let first_version = Announced { boot_nonce: 9, addresses: Vec::new() };
-        assert_eq!(state.admit_process(&peer, first_version), Ok(()));
+        assert_eq!(state.admit_boot(&peer, first_version), Ok(()));
     }
 
     #[test]
@@ -525,13 +522,16 @@ mod tests {
         let up_to = |max| FormatSupport { max, hold: None };
         let peer = hello(2, Some(5));
         let other = hello(3, Some(5));
-        assert_eq!((state.admit_format(&peer, up_to(2)), state.admit_format(&peer, up_to(2))), (Ok(true), Ok(false)));
-        assert_eq!((state.admit_format(&peer, up_to(1)), state.admit_format(&other, up_to(2))), (Ok(true), Ok(false)));
+        assert_eq!((state.admit_version(&peer, up_to(2)), state.admit_version(&peer, up_to(2))), (Ok(true), Ok(false)));
+        assert_eq!(
+            (state.admit_version(&peer, up_to(1)), state.admit_version(&other, up_to(2))),
+            (Ok(true), Ok(false))
+        );
         assert_eq!(state.peer_formats(), [(NodeId(2), up_to(1))].into());
         state.set_format(2);
-        assert_eq!(state.admit_format(&peer, up_to(1)), Err(Refusal::unsupported_format(2, 1)));
-        assert_eq!(state.admit_format(&peer, up_to(2)), Ok(true));
-        assert_eq!(state.admit_format(&peer, FormatSupport { max: 2, hold: Some(1) }), Ok(true), "a late hold");
+        assert_eq!(state.admit_version(&peer, up_to(1)), Err(Refusal::unsupported_format(2, 1)));
+        assert_eq!(state.admit_version(&peer, up_to(2)), Ok(true));
+        assert_eq!(state.admit_version(&peer, FormatSupport { max: 2, hold: Some(1) }), Ok(true), "a late hold");
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Reported {
 }
 
 impl EventLoop {
-    /// Publishes an event to all kinds of subscribers.
+    /// Publishes an event to the observers.
     pub(crate) fn emit(&mut self, event: NodeEvent) {
         if matches!(event, NodeEvent::Replica(Event::SnapshotInstalled { .. })) {
             count(&self.state.meter.snapshots_installed);
@@ -67,7 +67,6 @@ impl EventLoop {
             NodeEvent::Replica(Event::MembershipCommitted { .. }) => self.report_members(),
             event => self.state.observers.publish(Detail::Changes, || observation(event)),
         }
-        self.state.events.send(event);
     }
 
     fn report_role(&mut self, role: Role, term: Term, leader: Option<NodeId>) {

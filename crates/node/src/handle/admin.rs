@@ -6,8 +6,9 @@ use coracle_core::{Event, Index, MemberRole, MembershipChange, NodeId, RejectRea
 use coracle_replica::{Input, RequestError};
 
 use crate::{
+    handle::membership_error::MembershipError,
     handle::{
-        Node,
+        Group,
         forward::{Attempts, Failure, Operation, describe_not_leader, no_leader},
     },
     inbox::Item,
@@ -49,18 +50,17 @@ pub enum TransferError {
     Stopped,
 }
 
-impl Node {
+impl Group {
     /// Changes the group's membership and waits for the change to commit. New voters are promoted once they have caught
-    /// up; see [`Node::wait_until_voter`].
+    /// up; see [`Group::wait_until_voter`].
     ///
     /// Works on any member, which forwards the request to the leader. The call retries across elections for ten
     /// election timeouts, and at least 10 s. It also waits a few seconds for another change to finish.
     ///
     /// # Errors
-    /// Returns `Rejected` if the change definitely had no effect: there is no leader, the leader runs version 0.1.1 or
-    /// older and is another node, another change is still in progress, or the new membership is invalid.
-    /// Returns `Unknown` if it may have taken effect.
-    pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, RequestError> {
+    /// Returns [`MembershipError::Unknown`] if the change may have taken effect. It had none if there is no leader,
+    /// another change is still in progress, or the new membership is invalid.
+    pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, MembershipError> {
         let mut attempts = Attempts::new(self);
         let before = self.raft_status();
         let removes_members = change.remove.iter().all(|id| before.membership.node(*id).is_some());
@@ -79,9 +79,9 @@ impl Node {
                     return Ok(self.raft_status().membership_index);
                 }
                 Err(Failure::Rejected(reason)) if !attempts.may_have_effect => {
-                    return Err(RequestError::Rejected(reason));
+                    return Err(self.rejected_change(reason));
                 }
-                Err(_) => return Err(RequestError::Unknown),
+                Err(_) => return Err(MembershipError::Unknown),
             }
         };
         self.await_change(index).await;
@@ -118,11 +118,11 @@ impl Node {
         Ok(reply.index)
     }
 
-    /// Like [`Node::snapshot`], but also deletes the log's first entry, which is never a command. Whenever this node
+    /// Like [`Group::snapshot`], but also deletes the log's first entry, which is never a command. Whenever this node
     /// leads, new members then receive a snapshot instead of replaying the log onto their own initial state.
     ///
     /// # Errors
-    /// See [`Node::snapshot`].
+    /// See [`Group::snapshot`].
     pub async fn snapshot_for_new_members(&self) -> Result<Index, RequestError> {
         let index = self.snapshot().await?;
         self.shared.inbox.push([Item::CompactFirstEntry]);
@@ -135,11 +135,11 @@ impl Node {
         }
     }
 
-    /// Compacts the log down to a short tail to free disk space. Unlike [`Node::snapshot`], this takes a snapshot only
+    /// Compacts the log down to a short tail to free disk space. Unlike [`Group::snapshot`], this takes a snapshot only
     /// if the state needs one or the existing snapshot is oversized.
     ///
     /// # Errors
-    /// See [`Node::snapshot`].
+    /// See [`Group::snapshot`].
     pub async fn shrink_log(&self) -> Result<(), RequestError> {
         let request = self.next_request();
         self.shared.inbox.push([Item::Reclaim(request)]);
@@ -155,7 +155,7 @@ impl Node {
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter, and returns the new leader. Succeeds
     /// immediately if `to` is already the leader.
     ///
-    /// Works on any member, like [`Node::change_membership`], so `node.transfer(Some(node.id()))` makes `node` the
+    /// Works on any member, like [`Group::change_membership`], so `node.transfer(Some(node.id()))` makes `node` the
     /// leader.
     ///
     /// # Errors
@@ -229,11 +229,11 @@ impl Node {
     }
 }
 
-/// Like [`Node::snapshot_for_new_members`], but deletes no other entry unless the log is over its limits.
+/// Like [`Group::snapshot_for_new_members`], but deletes no other entry unless the log is over its limits.
 ///
 /// # Errors
-/// See [`Node::snapshot`].
-pub async fn snapshot_keeping_log(node: &Node) -> Result<Index, RequestError> {
+/// See [`Group::snapshot`].
+pub async fn snapshot_keeping_log(node: &Group) -> Result<Index, RequestError> {
     node.shared.inbox.push([Item::KeepLog]);
     node.snapshot_for_new_members().await
 }

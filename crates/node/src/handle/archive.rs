@@ -19,7 +19,7 @@ use crate::{
         applied::MemberQuestion, archive_link::UploadRequest, request_header::Tag, shared_state::SharedNodeState,
     },
     handle::{
-        Node, SubscriptionError,
+        Group, SubscriptionError,
         forward::{Attempts, Failure, Operation},
         subscription::Reader,
     },
@@ -45,7 +45,7 @@ pub struct ArchiveHandle {
 
 impl ArchiveHandle {
     /// Creates a handle to a node's group.
-    pub fn of(node: &Node) -> ArchiveHandle {
+    pub fn of(node: &Group) -> ArchiveHandle {
         let shared = &node.shared;
         ArchiveHandle {
             inbox: shared.inbox.clone(),
@@ -186,7 +186,7 @@ impl ArchiveHandle {
 ///
 /// # Errors
 /// Returns `Rejected` if the change had no effect, and `Unknown` if it may have had one.
-pub async fn change_archive_record(node: &Node, change: impl Fn(&[u8]) -> Bytes) -> Result<(), RequestError> {
+pub async fn change_archive_record(node: &Group, change: impl Fn(&[u8]) -> Bytes) -> Result<(), RequestError> {
     let mut attempts = Attempts::new(node);
     loop {
         let old = node.shared.state.archive.record.borrow().clone();
@@ -200,7 +200,7 @@ pub async fn change_archive_record(node: &Node, change: impl Fn(&[u8]) -> Bytes)
     }
 }
 
-impl Node {
+impl Group {
     pub(crate) async fn set_archive_record(&self, old: Bytes, new: Bytes) -> Result<(), Failure> {
         let term = self.leader_status()?.term;
         if ArchiveHandle::of(self).set_record(old, new).await {

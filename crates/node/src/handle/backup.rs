@@ -9,27 +9,27 @@ use coracle_storage::{MachineId, SnapshotStore, StorageError};
 
 use crate::{
     handle::{
-        Node,
+        Group,
         forward::{Attempts, Failure},
     },
     io::resources::StoreInfo,
     request::RESCUE,
 };
 
-impl Node {
+impl Group {
     /// Returns the kind and name of this node's state machine.
     pub fn machine_id(&self) -> &MachineId {
         &self.shared.state.bootstrap.machine
     }
 
     /// Returns why this node has withdrawn from its cluster, if it has. It then keeps running, but rejects all requests
-    /// except [`rescue_query`](Node::rescue_query). Save its data before you stop it.
+    /// except [`rescue_query`](Group::rescue_query). Save its data before you stop it.
     pub fn withdrawal(&self) -> Option<Withdrawal> {
         self.shared.state.withdrawal.get().copied()
     }
 
-    /// Like a [stale](Consistency::Stale) [query](Node::query), but also answered after a
-    /// [withdrawal](Node::withdrawal), when the state may have diverged from the cluster's. Use it only to save data.
+    /// Like a [stale](Consistency::Stale) [query](Group::query), but also answered after a
+    /// [withdrawal](Group::withdrawal), when the state may have diverged from the cluster's. Use it only to save data.
     ///
     /// # Errors
     /// Fails if the node has stopped, or its state is being replaced.
@@ -38,7 +38,7 @@ impl Node {
         self.submit_as(request, Input::Query { request, query: query.into(), consistency: Consistency::Stale }).await
     }
 
-    /// Like [`Node::read_barrier`], but retries across elections.
+    /// Like [`Group::read_barrier`], but retries across elections.
     #[doc(hidden)]
     pub async fn catch_up(&self) -> Result<Index, RequestError> {
         let mut attempts = Attempts::new(self);

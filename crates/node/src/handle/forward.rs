@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cluster::{member_requests::Recipient, shared_state::MembershipState},
-    handle::{MemberRequestError, Node},
+    handle::{Group, MemberRequestError},
 };
 
 /// Minimum time for which an operation waits for a leader. Slow elections extend it.
@@ -91,7 +91,7 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    pub(crate) fn new(node: &Node) -> Attempts {
+    pub(crate) fn new(node: &Group) -> Attempts {
         let election = node.shared.options.replica.raft.election_timeout_max.min(Duration::from_secs(3600));
         Attempts {
             until: Instant::now() + ELECTION_WAIT_MIN.max(10 * election),
@@ -103,7 +103,7 @@ impl Attempts {
     }
 
     /// Waits before the next attempt, or returns the call's final error.
-    pub(crate) async fn retry(&mut self, node: &Node, failure: Failure) -> Result<(), Failure> {
+    pub(crate) async fn retry(&mut self, node: &Group, failure: Failure) -> Result<(), Failure> {
         self.may_have_effect |= failure == Failure::Unknown;
         let now = Instant::now();
         let until = match &failure {
@@ -130,7 +130,7 @@ impl Attempts {
     }
 }
 
-impl Node {
+impl Group {
     /// Makes one attempt at `operation`: runs `local` if this node is the leader, and asks the leader otherwise.
     pub(crate) async fn on_leader<T: Serialize + DeserializeOwned>(
         &self,

@@ -5,16 +5,16 @@ use coracle_core::NodeId;
 
 use crate::{
     cluster::{applied::MemberQuestion, request_header::Tag},
-    handle::Node,
+    handle::Group,
 };
 
 /// Sets the details that this node gives to other members.
-pub fn set_hash_details(node: &Node, details: Bytes) {
+pub fn set_hash_details(node: &Group, details: Bytes) {
     *node.shared.state.hash_details.lock() = details;
 }
 
 /// Returns a member's details, unless it is unreachable. They are empty if it has none, or runs version 0.1.4 or older.
-pub async fn hash_details(node: &Node, member: NodeId) -> Option<Bytes> {
+pub async fn hash_details(node: &Group, member: NodeId) -> Option<Bytes> {
     let state = &node.shared.state;
     if member == node.id() {
         return Some(state.hash_details.lock().clone());

@@ -7,7 +7,7 @@ use coracle_transport::PeerStats;
 
 use crate::{
     cluster::shared_state::MembershipState,
-    handle::{Node, Shared},
+    handle::{Group, Shared},
     inbox::Item,
     observe::{
         event::{NodeEvent, StateFailure},
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-impl Node {
+impl Group {
     /// Returns the node's current status: its role, leader, log positions and members. This reads the last published
     /// status, so it never interrupts the node.
     pub fn status(&self) -> NodeStatus {
@@ -82,13 +82,13 @@ impl Node {
         self.shared.state.observers.clone().observe(detail, self.shared.options.events_max)
     }
 
-    /// Returns the Raft core's last published status. Much cheaper than [`Node::status`].
+    /// Returns the Raft core's last published status. Much cheaper than [`Group::status`].
     pub fn raft_status(&self) -> Arc<Status> {
         self.shared.status.borrow().clone()
     }
 
     /// Returns whether this node was the leader when it last published its status. Leadership can move at any time, so
-    /// run a leader's work with [`Node::while_leader`].
+    /// run a leader's work with [`Group::while_leader`].
     pub fn is_leader(&self) -> bool {
         self.is_running() && self.shared.status.borrow().role == Role::Leader
     }
@@ -100,7 +100,7 @@ impl Node {
     }
 
     /// Returns why the state machine has [stopped the node](crate::StopReason::Application), if it has. Unlike
-    /// [`Node::stopped`], this is known before the first request fails.
+    /// [`Group::stopped`], this is known before the first request fails.
     pub fn application_failure(&self) -> Option<&str> {
         self.shared.state_time.application_failure()
     }
@@ -114,7 +114,7 @@ impl Node {
         self.shared.state.suspension.get().cloned()
     }
 
-    /// Waits until this replica is [suspended](Node::suspension), and returns the reason. Returns `None` once the node
+    /// Waits until this replica is [suspended](Group::suspension), and returns the reason. Returns `None` once the node
     /// has stopped without that.
     pub async fn suspended(&self) -> Option<String> {
         let mut status = self.shared.status.clone();
@@ -142,7 +142,7 @@ impl Node {
         self.shared.state.log_end()
     }
 
-    /// Returns the applied index. Much cheaper than [`Node::status`].
+    /// Returns the applied index. Much cheaper than [`Group::status`].
     pub fn applied_index(&self) -> Index {
         self.shared.status.borrow().applied_index
     }

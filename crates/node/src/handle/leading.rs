@@ -5,12 +5,12 @@ use std::time::Duration;
 use coracle_core::{ClusterId, Term};
 use tokio::time::sleep;
 
-use crate::{error::StopReason, handle::Node, internal::probes};
+use crate::{error::StopReason, handle::Group, internal::probes};
 
 /// Delay before a new leader checks again that it has applied the earlier entries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Identifies one leadership, for [`Node::while_leader`]. A later leader's token is greater.
+/// Identifies one leadership, for [`Group::while_leader`]. A later leader's token is greater.
 ///
 /// That also holds across a restore or a recovery, which skips terms, so a receiver only needs to keep the highest
 /// `term`. Only the clock orders two restores of one backup, unless the second uses `Recovery::skip_past`. Tokens from
@@ -24,7 +24,7 @@ pub struct FencingToken {
     pub cluster: ClusterId,
 }
 
-impl Node {
+impl Group {
     /// Runs `task` whenever this node is the leader, and returns its output if it finishes.
     ///
     /// The task starts once the node has applied every entry from earlier leaders. Its future is dropped when the
@@ -35,7 +35,7 @@ impl Node {
     /// give each effect a key by which the receiver drops repeats.
     ///
     /// ```
-    /// # async fn example(node: coracle_node::Node) {
+    /// # async fn example(node: coracle_node::Group) {
     /// let reporting = node.while_leader(|token| async move {
     ///     loop {
     ///         println!("sending reports in term {}", token.term);

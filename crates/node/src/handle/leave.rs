@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use coracle_core::{CallOff, Index, MemberRole, MembershipChange, NodeId, NodeRecord, RejectReason};
-use coracle_replica::RequestError;
+use coracle_core::{Index, MemberRole, MembershipChange, NodeId, NodeRecord};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
 
-use crate::handle::Node;
+use crate::handle::{Group, membership_error::MembershipError};
 
 /// Interval at which a wait rechecks what the status does not announce.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -18,34 +17,16 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Number of intervals for which a voter may be silent before it counts as down, which allows for a quick restart.
 const SILENT_INTERVALS: u32 = 5;
 
-/// Error from [`Node::wait_until_removed`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RemovalError {
-    /// The node stays a member: its removal was aborted, or never requested.
-    #[error("the node stays a member: {}", reason.map_or("no removal is in progress".to_owned(), |it| it.to_string()))]
-    StillMember {
-        /// The reason for the abort, which only the leader that aborted the change knows.
-        reason: Option<CallOff>,
-    },
-    /// The removal has not finished in time. The cluster may still need the member.
-    #[error("timed out waiting for the node to be removed")]
-    TimedOut,
-    /// This node has stopped.
-    #[error("this node has stopped")]
-    Stopped,
-}
-
-impl Node {
+impl Group {
     /// Removes a member, which may be this node or the leader, and waits until the removal is committed, so that the
     /// member can be stopped. A leader transfers leadership before it leaves. Works on any member, like
-    /// [`Node::change_membership`], and returns the request's log index.
+    /// [`Group::change_membership`], and returns the request's log index.
     ///
     /// # Errors
-    /// See [`Node::change_membership`]. Also returns `Rejected` if the leader aborts the change. Returns `Unknown`
+    /// See [`Group::change_membership`]. Also returns `StillMember` if the leader aborts the change. Returns `Unknown`
     /// after a few seconds if a majority of the remaining voters is down, or else after twice the promotion timeout.
-    /// The member is then still needed, and [`Node::wait_until_removed`] waits for the outcome.
-    pub async fn leave(&self, id: NodeId) -> Result<Index, RequestError> {
+    /// The member is then still needed, and [`Group::wait_until_removed`] waits for the outcome.
+    pub async fn leave(&self, id: NodeId) -> Result<Index, MembershipError> {
         let index = self.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await?;
         let limit = self.shared.options.replica.raft.promotion_timeout.saturating_mul(2);
         let ended = async {
@@ -54,18 +35,16 @@ impl Node {
                 removed = self.removal_since(id, index) => removed.map(drop),
                 () = self.remaining_voters_are_down() => {
                     tracing::warn!(member = %id, "too few of the remaining voters are up to finish a removal; keep the member running");
-                    Err(RemovalError::TimedOut)
+                    Err(MembershipError::TimedOut)
                 }
             }
         };
         match timeout(limit, ended).await {
             Ok(Ok(())) => Ok(index),
             // A member that is no longer a voter has been removed, and has already joined again.
-            Ok(Err(RemovalError::StillMember { .. })) if !self.raft_status().membership.is_voter(id) => Ok(index),
-            Ok(Err(RemovalError::StillMember { .. })) => {
-                Err(RequestError::Rejected(RejectReason::Membership { why: "the leader aborted the removal" }))
-            }
-            Ok(Err(_)) | Err(_) => Err(RequestError::Unknown),
+            Ok(Err(MembershipError::StillMember { .. })) if !self.raft_status().membership.is_voter(id) => Ok(index),
+            Ok(Err(aborted @ MembershipError::StillMember { .. })) => Err(aborted),
+            Ok(Err(_)) | Err(_) => Err(MembershipError::Unknown),
         }
     }
 
@@ -75,24 +54,24 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node stays a member or `deadline` passes.
-    pub async fn wait_until_removed(&self, id: NodeId, deadline: Duration) -> Result<Index, RemovalError> {
+    pub async fn wait_until_removed(&self, id: NodeId, deadline: Duration) -> Result<Index, MembershipError> {
         let ended = async {
             // This node's view may predate the request, or even the member's join.
             let index = loop {
                 match self.read_barrier().await {
                     Ok(index) => break index,
                     Err(_) if id == self.id() && self.is_removed() => return Ok(self.raft_status().membership_index),
-                    Err(_) if !self.is_running() => return Err(RemovalError::Stopped),
+                    Err(_) if !self.is_running() => return Err(MembershipError::Stopped),
                     Err(_) => sleep(POLL_INTERVAL).await,
                 }
             };
             self.removal_since(id, index).await
         };
-        timeout(deadline, ended).await.unwrap_or(Err(RemovalError::TimedOut))
+        timeout(deadline, ended).await.unwrap_or(Err(MembershipError::TimedOut))
     }
 
     /// Waits until this node's log is committed up to `index`, and shows the outcome of a removal.
-    async fn removal_since(&self, id: NodeId, index: Index) -> Result<Index, RemovalError> {
+    async fn removal_since(&self, id: NodeId, index: Index) -> Result<Index, MembershipError> {
         let mut changes = self.shared.status.clone();
         loop {
             let status = changes.borrow_and_update().clone();
@@ -101,15 +80,15 @@ impl Node {
                 None if is_committed => return Ok(status.membership_index),
                 Some(role) if is_committed && role != MemberRole::Retiring => {
                     let aborted = status.called_off.iter().rev().find(|change| change.nodes.contains(&id));
-                    return Err(RemovalError::StillMember { reason: aborted.map(|change| change.reason) });
+                    return Err(MembershipError::StillMember { reason: aborted.map(|change| change.reason) });
                 }
                 // A node that has missed the commit learns of its removal from its peers' refusals.
                 _ if id == self.id() && self.is_removed() => return Ok(status.membership_index),
-                _ if !self.is_running() => return Err(RemovalError::Stopped),
+                _ if !self.is_running() => return Err(MembershipError::Stopped),
                 _ => {}
             }
             if let Ok(Err(_)) = timeout(POLL_INTERVAL, changes.changed()).await {
-                return Err(RemovalError::Stopped);
+                return Err(MembershipError::Stopped);
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::{
         metadata::{MetadataError, check},
         request_header::Tag,
     },
-    handle::Node,
+    handle::Group,
     request::BARRIER,
 };
 
@@ -48,11 +48,11 @@ pub enum AppliedError {
     },
 }
 
-/// Error from [`Node::ask_member`].
+/// Error from [`Group::ask_member`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberRequestError {
-    /// The member is still starting, or its application has not called [`Node::answer_members`]. The request had no
+    /// The member is still starting, or its application has not called [`Group::answer_members`]. The request had no
     /// effect.
     #[error("node {member} does not accept requests from other members")]
     Unsupported {
@@ -70,7 +70,7 @@ pub enum MemberRequestError {
     },
 }
 
-impl Node {
+impl Group {
     /// Waits until this node has applied every command that any node acknowledged before the call, and returns the
     /// index it has reached. Afterwards, [`Consistency::Stale`] queries see those commands without a network round
     /// trip.
@@ -83,7 +83,7 @@ impl Node {
         self.submit_as(id, barrier).await.map(|reply| reply.index)
     }
 
-    /// Like [`Node::propose`], but also waits up to `deadline` for `member` to apply the command.
+    /// Like [`Group::propose`], but also waits up to `deadline` for `member` to apply the command.
     ///
     /// # Errors
     /// Returns [`AppliedError::Request`] if the proposal fails, and [`AppliedError::TimedOut`] if the command took
@@ -156,10 +156,10 @@ impl Node {
         Err(reason)
     }
 
-    /// Installs a handler for requests that other members send with [`Node::ask_member`]. Its futures run on the
+    /// Installs a handler for requests that other members send with [`Group::ask_member`]. Its futures run on the
     /// current runtime.
     ///
-    /// If the handler captures a clone of this node, the node keeps running until [`Node::shutdown`].
+    /// If the handler captures a clone of this node, the node keeps running until [`Group::shutdown`].
     pub fn answer_members<F>(&self, answer: impl Fn(Bytes) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Bytes> + Send + 'static,
@@ -259,8 +259,8 @@ impl Node {
     }
 
     /// Sets this node's metadata, such as its rack or a service address, and waits up to `deadline` for it to be
-    /// committed. The limit is 1 KiB. Any member can read it with [`Node::metadata`], and observers receive the updated
-    /// member record.
+    /// committed. The limit is 1 KiB. Any member can read it with [`Group::metadata`], and observers receive the
+    /// updated member record.
     ///
     /// Each change is a log entry and takes up to a second, so keep frequently changing data in the replicated state
     /// instead.

@@ -6,7 +6,7 @@ use coracle_core::{GroupId, NodeId, Status};
 
 use crate::{
     cluster::shared_state::{MembershipState, SharedNodeState},
-    handle::Node,
+    handle::Group,
     observe::diagnosis::{Problem, ProblemKind},
 };
 
@@ -15,11 +15,11 @@ const NAMED_MAX: usize = 5;
 
 /// A view of the groups that run beside a node. A node's companion is part of the node, and does not count.
 #[derive(Debug)]
-pub struct OtherGroups<'a>(&'a Node);
+pub struct OtherGroups<'a>(&'a Group);
 
 impl<'a> OtherGroups<'a> {
     /// Returns `None` unless [`Groups`](crate::Groups) has started the node.
-    pub fn of(node: &'a Node) -> Option<OtherGroups<'a>> {
+    pub fn of(node: &'a Group) -> Option<OtherGroups<'a>> {
         node.shared.is_one_of_several.then_some(OtherGroups(node))
     }
 

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::{
     cluster::applied::{CLOCK_QUESTION, decode_clock},
-    handle::Node,
+    handle::Group,
 };
 
-/// The result of [`Node::ping`].
+/// The result of [`Group::ping`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ping {
@@ -22,7 +22,7 @@ pub struct Ping {
     pub clock_skew_us: Option<i64>,
 }
 
-impl Node {
+impl Group {
     /// Measures the round-trip time to another member and the skew of its clock, with a single request that does not
     /// wait behind log entries. Returns `None` if the member does not respond within a few seconds.
     pub async fn ping(&self, member: NodeId) -> Option<Ping> {

@@ -9,18 +9,18 @@ use bytes::Bytes;
 use coracle_replica::{Consistency, Input, RequestId};
 
 use crate::{
-    handle::Node,
+    handle::Group,
     request::{Outcome, OutcomeQueue, PipelineWaiter, Request, Waiter},
 };
 
-/// Keeps many requests in flight, each tagged with a context of type `T`. Created by [`Node::pipeline`].
+/// Keeps many requests in flight, each tagged with a context of type `T`. Created by [`Group::pipeline`].
 ///
 /// [`submit`](Pipeline::submit) hands all queued requests to the node at once, and the polling task is woken once per
 /// batch of completions. Every request completes exactly once, in any order. Dropping the pipeline cancels its
 /// requests, leaving their outcomes unknown. Reply memory is bounded: a query whose reply would exceed the limit is
 /// rejected as busy.
 pub struct Pipeline<T> {
-    node: Node,
+    node: Group,
     outcomes: Arc<OutcomeQueue>,
     queued: Vec<Request>,
     slots: Slots<T>,
@@ -29,13 +29,13 @@ pub struct Pipeline<T> {
 }
 
 impl<T> Pipeline<T> {
-    pub(crate) fn new(node: Node, answers_bytes_max: usize) -> Pipeline<T> {
+    pub(crate) fn new(node: Group, answers_bytes_max: usize) -> Pipeline<T> {
         let slots = Slots { entries: Vec::new(), free: Vec::new() };
         let outcomes = Arc::new(OutcomeQueue::new(answers_bytes_max));
         Pipeline { node, outcomes, queued: Vec::new(), slots, completed: Vec::new() }
     }
 
-    /// Queues a command; see [`Node::propose`].
+    /// Queues a command; see [`Group::propose`].
     pub fn propose(&mut self, context: T, command: Bytes) {
         let checked = self.node.check_command(&command);
         self.queue(context, false, |request| Input::Propose { request, command });
@@ -46,7 +46,7 @@ impl<T> Pipeline<T> {
         }
     }
 
-    /// Queues a query; see [`Node::query`].
+    /// Queues a query; see [`Group::query`].
     pub fn query(&mut self, context: T, query: Bytes, consistency: Consistency) {
         self.queue(context, true, |request| Input::Query { request, query, consistency });
     }

@@ -1,8 +1,8 @@
 //! Leader priority and hibernation.
 
-use crate::{handle::Node, inbox::Item};
+use crate::{handle::Group, inbox::Item};
 
-impl Node {
+impl Group {
     /// Sets this node's leader priority. The default is 0, and the value is not persisted.
     ///
     /// A leader hands over to the voter with the highest priority above its own, once that voter has caught up and has

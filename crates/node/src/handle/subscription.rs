@@ -17,7 +17,7 @@ use coracle_storage::StorageError;
 use futures_core::Stream;
 use tokio::{runtime::Handle, sync::watch, task::coop};
 
-use crate::{cluster::shared_state::SharedNodeState, handle::Node, io::resources::StoreInfo};
+use crate::{cluster::shared_state::SharedNodeState, handle::Group, io::resources::StoreInfo};
 
 /// Maximum bytes that a subscription buffers, unless a single entry is larger.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -58,12 +58,12 @@ pub enum SubscriptionError {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
-    /// The replica is [suspended](Node::suspension) for this reason.
+    /// The replica is [suspended](Group::suspension) for this reason.
     #[error("this replica is suspended: {0}")]
     Suspended(String),
 }
 
-impl Node {
+impl Group {
     /// Subscribes to the committed commands at index `from` and later, for change data capture. Works on any node.
     ///
     /// The stream yields each command exactly once and in log order, after this node has applied it. It replays the log
@@ -74,7 +74,7 @@ impl Node {
     /// receives [`SubscriptionError::Compacted`]. It does not keep the node running.
     ///
     /// ```no_run
-    /// # async fn example(node: coracle_node::Node) -> Result<(), coracle_node::SubscriptionError> {
+    /// # async fn example(node: coracle_node::Group) -> Result<(), coracle_node::SubscriptionError> {
     /// let mut commands = node.subscribe(node.applied_index().next());
     /// while let Some(command) = commands.next().await {
     ///     let command = command?;
@@ -114,7 +114,7 @@ impl Node {
     }
 }
 
-/// A stream of committed commands, created by [`Node::subscribe`]. It ends after its first error, and never without
+/// A stream of committed commands, created by [`Group::subscribe`]. It ends after its first error, and never without
 /// one.
 #[must_use = "a subscription does nothing until it is polled"]
 pub struct Subscription {

@@ -3,7 +3,7 @@
 use coracle_core::{ClusterFormat, NodeId};
 use coracle_storage::StorageError;
 
-use crate::handle::Node;
+use crate::handle::Group;
 
 /// The features that each cluster format enables, as operators know them.
 const FEATURES: [(ClusterFormat, &[&str]); 5] = [
@@ -30,7 +30,7 @@ const FEATURES: [(ClusterFormat, &[&str]); 5] = [
     ),
 ];
 
-/// A node's view of its cluster's upgrade. Returned by [`Node::upgrade_status`].
+/// A node's view of its cluster's upgrade. Returned by [`Group::upgrade_status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UpgradeStatus {
@@ -59,7 +59,7 @@ impl UpgradeStatus {
     }
 }
 
-impl Node {
+impl Group {
     /// Returns whether the upgrade to this release is final, and what it waits for.
     pub fn upgrade_status(&self) -> UpgradeStatus {
         let status = self.raft_status();
@@ -78,8 +78,8 @@ impl Node {
         }
     }
 
-    /// Returns the cluster format that a release must support to open this node's store. It exceeds [`Node::format`] if
-    /// another group has switched, or if a committed write needed a later encoding.
+    /// Returns the cluster format that a release must support to open this node's store. It exceeds [`Group::format`]
+    /// if another group has switched, or if a committed write needed a later encoding.
     ///
     /// # Errors
     /// Fails if the store is closed, or its identity cannot be read.

@@ -19,7 +19,8 @@ use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId, Withdrawal};
 use coracle_replica::{Completion, Input};
 use coracle_storage::StorageError;
 use coracle_transport::{
-    Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal, Route,
+    Address, Features, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal, RefusalScope,
+    RemoteProcess, Route,
 };
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
@@ -33,7 +34,7 @@ use crate::{
         shared_state::SharedNodeState,
     },
     error::Configuration,
-    handle::{Node, WeakNode},
+    handle::{Group, WeakGroup},
     inbox::{Control, Inbox},
 };
 
@@ -86,7 +87,7 @@ pub(crate) struct HostedGroup {
     pub(crate) state: Arc<SharedNodeState>,
     pub(crate) inbox: Arc<Inbox>,
     /// `None` while the group starts.
-    node: Option<WeakNode>,
+    node: Option<WeakGroup>,
     join_requests: Arc<JoinRequests>,
     /// Distinguishes this run from the group's earlier runs.
     registration: u64,
@@ -160,8 +161,8 @@ impl GroupHost {
         self.state.read().groups.values().filter(|hosted| is_wanted(&hosted.state)).cloned().collect()
     }
 
-    pub(crate) fn node(&self, group: GroupId) -> Option<Node> {
-        self.hosted(group)?.node?.upgrade().filter(Node::is_running)
+    pub(crate) fn node(&self, group: GroupId) -> Option<Group> {
+        self.hosted(group)?.node?.upgrade().filter(Group::is_running)
     }
 
     pub(crate) fn is_deleted(&self, group: GroupId) -> bool {
@@ -226,7 +227,7 @@ impl GroupHost {
             return Ok(());
         }
         let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
-        if hosted.state.admit_format(theirs, formats)? {
+        if hosted.state.admit_version(theirs, formats)? {
             hosted.inbox.push_control(Control::PeerFormatChanged);
         }
         hosted.state.set_carrier(theirs.node, has_carrier);
@@ -281,7 +282,7 @@ pub(crate) struct Registration {
 
 impl Registration {
     /// Records that the group runs as `node`.
-    pub(crate) fn set_running(&self, node: WeakNode) {
+    pub(crate) fn set_running(&self, node: WeakGroup) {
         let mut state = self.host.state.write();
         state.deleted.remove(&self.group);
         if let Some(hosted) = state.groups.get_mut(&self.group) {
@@ -351,10 +352,6 @@ impl Host for Listener {
         any.map(|state| Introduction::parse_addresses(&state.own().addresses)).unwrap_or_default()
     }
 
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.replica(group).map(|(node, _)| node)
-    }
-
     fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
         if let Some(neighbors) = self.process_group(group) {
             return Some((neighbors.own.node, 0));
@@ -367,33 +364,22 @@ impl Host for Listener {
         Some((state.own().id, 2 * registration + u64::from(state.bootstrap.has_cluster())))
     }
 
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
         if let Some(neighbors) = self.process_group(theirs.group) {
-            return neighbors.admit(theirs);
+            neighbors.admit(theirs)?;
+            neighbors.admit_boot(theirs.node, process.boot_nonce, &process.addresses)?;
+        } else {
+            let HostedGroup { state, inbox, .. } = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
+            state.admit(theirs).inspect_err(|_| {
+                if state.lone.rival.get().is_some() && state.withdrawal.get().is_none() {
+                    inbox.push_control(Control::LoneClusterChanged);
+                }
+            })?;
+            let announced = Announced { boot_nonce: process.boot_nonce, addresses: process.addresses.clone() };
+            state.admit_boot(theirs, announced)?;
         }
-        let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
-        hosted.state.admit(theirs).inspect_err(|_| {
-            if hosted.state.lone.rival.get().is_some() && hosted.state.withdrawal.get().is_none() {
-                hosted.inbox.push_control(Control::LoneClusterChanged);
-            }
-        })
-    }
-
-    fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
-        if let Some(neighbors) = self.process_group(theirs.group) {
-            return neighbors.admit_process(theirs.node, boot_nonce, addresses);
-        }
-        let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
-        hosted.state.admit_process(theirs, Announced { boot_nonce, addresses: addresses.to_vec() })
-    }
-
-    fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        self.admit_version(theirs, FormatSupport { max: format_max, hold: None }, false)
-    }
-
-    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
-        let formats = FormatSupport { max: features.format_max, hold: features.format_hold };
-        self.admit_version(theirs, formats, features.has_carrier)
+        let Features { format_max, format_hold, has_carrier, .. } = process.features;
+        self.admit_version(theirs, FormatSupport { max: format_max, hold: format_hold }, has_carrier)
     }
 
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
@@ -429,14 +415,12 @@ impl Host for Listener {
         }
     }
 
-    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        // This refusal does not name its group, so `Stranger` is ambiguous if there are several groups.
-        if !matches!(refusal, Refusal::Stranger { .. }) || self.state.read().groups.len() == 1 {
-            self.refused_group(group, peer, refusal);
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, scope: RefusalScope) {
+        // A process's refusal does not name its group, so `Stranger` is ambiguous if there are several groups.
+        let is_stranger = matches!(refusal, Refusal::Stranger { .. });
+        if scope == RefusalScope::Process && is_stranger && self.state.read().groups.len() != 1 {
+            return;
         }
-    }
-
-    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
         let Some(HostedGroup { state, inbox, .. }) = self.hosted(group) else { return };
         match refusal {
             Refusal::Copied { node } if *node == state.own().id => {
@@ -498,7 +482,7 @@ mod tests {
         assert_eq!(host.misdirected(), 1);
         drop(registrations);
         host.receive(vec![frame(1, 7)]);
-        assert_eq!((host.misdirected(), host.hosts(GroupId(1)), host.misdirected()), (2, None, 3));
+        assert_eq!((host.misdirected(), host.replica(GroupId(1)), host.misdirected()), (2, None, 3));
     }
 
     #[test]
@@ -511,9 +495,12 @@ mod tests {
         };
         let _registrations = [register(1, [1, 2]), register(2, [1, 3])];
         let theirs = |group| node_state(group, 2, None).hello();
-        assert_eq!(host.admit(&theirs(1)), Ok(()));
-        assert_eq!(host.admit(&theirs(2)), Err(Refusal::Stranger { node: NodeId(2) }));
-        assert_eq!(host.admit(&theirs(3)), Err(Refusal::NoGroup));
+        assert_eq!(host.admit(&theirs(1), &RemoteProcess::new(&host.hello(), &[])), Ok(()));
+        assert_eq!(
+            host.admit(&theirs(2), &RemoteProcess::new(&host.hello(), &[])),
+            Err(Refusal::Stranger { node: NodeId(2) })
+        );
+        assert_eq!(host.admit(&theirs(3), &RemoteProcess::new(&host.hello(), &[])), Err(Refusal::NoGroup));
         assert_eq!(host.hello().groups.len(), 2);
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use crate::{
     bootstrap::join_requests::not_yet,
     cluster::users::{Barrier, UserSource, Users, no_certificate},
-    handle::WeakNode,
+    handle::WeakGroup,
     host::{HostedGroup, Listener},
 };
 
@@ -53,7 +53,7 @@ impl Listener {
 impl HostedGroup {
     /// Returns whether the replica has recently passed a read barrier. If not, starts one for the next request.
     fn has_caught_up(&self) -> bool {
-        let Some(node) = self.node.as_ref().and_then(WeakNode::upgrade) else { return false };
+        let Some(node) = self.node.as_ref().and_then(WeakGroup::upgrade) else { return false };
         let term = node.raft_status().term;
         let mut barrier = self.state.users.barrier.lock();
         if barrier.is_recent(term) {

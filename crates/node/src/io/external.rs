@@ -37,7 +37,7 @@ pub type ExternalError = Box<dyn Error + Send + Sync>;
 /// The methods run one at a time on a dedicated thread, so they can wait or block without delaying consensus. A call
 /// that fails is retried with the same arguments and exponential backoff, except for [`query`](ExternalState::query)
 /// and [`refresh`](ExternalState::refresh). Later entries wait in the meantime, and
-/// [`Node::state_failure`](crate::Node::state_failure) reports the error. A call that never returns blocks all later
+/// [`Group::state_failure`](crate::Group::state_failure) reports the error. A call that never returns blocks all later
 /// entries, so put a timeout on every network request.
 ///
 /// An invalid command is not an error. Report it in the reply, identically on every replica.
@@ -58,7 +58,6 @@ pub type ExternalError = Box<dyn Error + Send + Sync>;
 /// [`load_stream`](ExternalState::load_stream).
 ///
 /// A typed state machine has no counterpart to `refresh`, and cannot open the data that this trait has written.
-#[cfg_attr(doc, deprecated(since = "0.1.3", note = "implement `coracle::typed::TypedExternalState`"))]
 pub trait ExternalState: Send + 'static {
     /// Applies committed commands in order, stores the result together with `position`, and returns one reply per
     /// command. Everything must be durable before this returns, because the commands may then be compacted away.
@@ -147,7 +146,6 @@ pub trait ExternalState: Send + 'static {
 ///
 /// The node refuses to start if the stored position belongs to another cluster or does not match its log. A new node
 /// must start with an empty state.
-#[cfg_attr(doc, deprecated(since = "0.1.3", note = "use `coracle::typed::TypedExternal`"))]
 pub struct External<S> {
     state: S,
     /// Position of the last applied entry.

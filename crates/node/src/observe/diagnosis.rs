@@ -5,7 +5,7 @@ use std::fmt;
 use coracle_core::NodeId;
 
 /// A node's problems, and the redundancy that its cluster has left. Returned by
-/// [`Node::diagnose`](crate::Node::diagnose).
+/// [`Group::diagnose`](crate::Group::diagnose).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diagnosis {
@@ -103,7 +103,7 @@ impl Severity {
 pub enum ProblemKind {
     /// The node has stopped, or is shutting down.
     Stopped,
-    /// The node has [withdrawn](crate::Node::withdrawal) to protect its data.
+    /// The node has [withdrawn](crate::Group::withdrawal) to protect its data.
     Withdrawn,
     /// The node is no longer a member.
     Removed,
@@ -113,7 +113,7 @@ pub enum ProblemKind {
     DiskFull,
     /// A log write has not completed for a long time.
     StorageStalled,
-    /// The state machine has [suspended](crate::Node::suspension) the replica.
+    /// The state machine has [suspended](crate::Group::suspension) the replica.
     Suspended,
     /// The state is being rebuilt, or is waiting for a snapshot.
     StateBehind,

@@ -1,11 +1,6 @@
 //! Events that a node publishes to its subscribers.
 
-use std::sync::OnceLock;
-
 use coracle_core::{Event, Index, NodeId};
-use tokio::sync::broadcast;
-
-use crate::error::StopReason;
 
 /// Details of an [`Observation::Warning`](crate::Observation::Warning), [`Error`](crate::Observation::Error) or
 /// [`Event`](crate::Observation::Event).
@@ -36,7 +31,7 @@ pub enum NodeEvent {
         /// The cause, and how to fix it.
         reason: String,
     },
-    /// The state machine has [suspended](crate::Node::suspension) this replica.
+    /// The state machine has [suspended](crate::Group::suspension) this replica.
     Suspended {
         /// The cause, and how to fix it.
         reason: String,
@@ -62,8 +57,6 @@ pub enum NodeEvent {
     /// A peer rejected this node because another process has the same identity. One data directory was copied from the
     /// other, so stop one of the two nodes.
     Copied,
-    /// The node has stopped. This is the last event.
-    Stopped(StopReason),
     /// This leader has begun to replace a member that has lost its data with the empty node at its address.
     ReplacingMember {
         /// The member, which leaves once its successor has caught up.
@@ -85,22 +78,4 @@ pub struct StateFailure {
     pub attempts: u32,
     /// The error from the latest attempt.
     pub error: String,
-}
-
-/// The channel behind the deprecated `Node::events`. Its buffer is allocated for the first subscriber, because most
-/// groups never have one.
-#[derive(Default)]
-pub(crate) struct EventChannel(OnceLock<broadcast::Sender<NodeEvent>>);
-
-impl EventChannel {
-    pub(crate) fn subscribe(&self, events_max: usize) -> broadcast::Receiver<NodeEvent> {
-        self.0.get_or_init(|| broadcast::Sender::new(events_max.max(1))).subscribe()
-    }
-
-    pub(crate) fn send(&self, event: NodeEvent) {
-        if let Some(sender) = self.0.get() {
-            // An error means that all subscribers have gone.
-            let _ = sender.send(event);
-        }
-    }
 }

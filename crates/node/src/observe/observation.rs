@@ -8,7 +8,7 @@ use coracle_core::{
 
 use crate::{error::StopReason, observe::event::NodeEvent};
 
-/// An event on a node. Subscribe with [`Node::observe`](crate::Node::observe).
+/// An event on a node. Subscribe with [`Group::observe`](crate::Group::observe).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Observation {

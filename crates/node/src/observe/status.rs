@@ -9,7 +9,7 @@ use coracle_core::{CalledOff, ClusterId, GroupId, Incarnation, Index, MemberRole
 use coracle_storage::Durability;
 use serde::Serialize;
 
-/// A point-in-time view of a node, returned by [`Node::status`](crate::Node::status).
+/// A point-in-time view of a node, returned by [`Group::status`](crate::Group::status).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeStatus {
     /// The node's Raft group.
@@ -208,10 +208,7 @@ pub struct PeerStatistics {
 
 /// A node's view of the current term and its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Leadership {
-    /// The node's current term.
-    pub term: Term,
-    /// The leader, if known.
-    pub leader: Option<NodeId>,
+pub(crate) struct Leadership {
+    pub(crate) term: Term,
+    pub(crate) leader: Option<NodeId>,
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId, internal::SideMessage};
-use coracle_node::{DiskReserve, Node, NodeRuntime, RequestError, StartOptions};
+use coracle_node::{DiskReserve, Group, NodeRuntime, RequestError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::{
-    Address, Features, Frame, GroupHello, Hello, Host, Peer, PeerStats, Refusal, Sent, Transport, TransportError,
+    Address, Frame, GroupHello, Hello, Host, Peer, PeerStats, Refusal, RefusalScope, RemoteProcess, Sent, Transport,
+    TransportError,
 };
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
 use coracle_wait::until;
@@ -33,9 +34,10 @@ impl Host for Tap<Arc<dyn Host>> {
         if self.has_carrier { hello } else { Hello { features: u64::from(hello.format_max()), ..hello } }
     }
 
-    fn admit_features(&self, theirs: &GroupHello, mut features: Features) -> Result<(), Refusal> {
-        features.has_carrier &= self.has_carrier;
-        self.inner.admit_features(theirs, features)
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+        let mut process = process.clone();
+        process.features.has_carrier &= self.has_carrier;
+        self.inner.admit(theirs, &process)
     }
 
     fn receive(&self, frames: Vec<Frame>) {
@@ -47,20 +49,24 @@ impl Host for Tap<Arc<dyn Host>> {
         self.inner.receive(frames);
     }
 
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.inner.hosts(group)
-    }
-
     fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
         self.inner.replica(group)
     }
 
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        self.inner.admit(theirs)
-    }
-
     fn unreachable(&self, group: GroupId, peer: NodeId) {
         self.inner.unreachable(group, peer);
+    }
+
+    fn advertised(&self) -> Vec<Address> {
+        self.inner.advertised()
+    }
+
+    fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
+        self.inner.addresses(group, node)
+    }
+
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, scope: RefusalScope) {
+        self.inner.refused(group, peer, refusal, scope);
     }
 
     fn answer(&self, question: Bytes) -> Bytes {
@@ -101,14 +107,14 @@ impl Transport for Tap<MemoryTransport> {
 }
 
 /// Starts one of two nodes whose disks are down to their reserve.
-async fn start(network: &MemoryNetwork, at: u64, has_carrier: bool, received: &Received) -> Node {
+async fn start(network: &MemoryNetwork, at: u64, has_carrier: bool, received: &Received) -> Group {
     let transport = Arc::new(Tap { inner: network.transport(), has_carrier, received: received.clone() });
     let mut start = StartOptions::default();
     start.disk_reserve = Some(DiskReserve::new(|| Some(0), |_| true));
     let store = Arc::new(DiskStore::new());
     let machine = Box::new(InMemory::new(Count::default()));
     let runtime = NodeRuntime::from(Handle::current());
-    Node::start_on(&runtime, options(at, 2), start, store, transport, machine).await.unwrap()
+    Group::start_on(&runtime, options(at, 2), start, store, transport, machine).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

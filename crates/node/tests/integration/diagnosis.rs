@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use coracle_node::{Node, ProblemKind};
+use coracle_node::{Group, ProblemKind};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
 use tokio::time::{sleep, timeout};
@@ -14,9 +14,9 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A cluster whose leader outlasts an isolation of 15 s.
 struct Cluster {
     network: MemoryNetwork,
-    leader: Node,
+    leader: Group,
     leader_address: u64,
-    _nodes: Vec<Node>,
+    _nodes: Vec<Group>,
 }
 
 impl Cluster {

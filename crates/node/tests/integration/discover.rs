@@ -6,7 +6,7 @@ use crate::{
     common::{Count, cluster, options, start, stores},
     join::spawn_start,
 };
-use coracle_node::{BootstrapMode, DiscoveredNodes, Node, NodeOptions, NodeRuntime, StartError, StartOptions};
+use coracle_node::{BootstrapMode, DiscoveredNodes, Group, NodeOptions, NodeRuntime, StartError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
@@ -19,7 +19,7 @@ fn searching(at: u64, found: &watch::Sender<Vec<Address>>, founders: usize) -> N
     NodeOptions { founding: BootstrapMode::Discover(nodes), ..options(at, 1) }
 }
 
-async fn wait_for_voters(node: &Node, count: usize) {
+async fn wait_for_voters(node: &Group, count: usize) {
     let is_complete = || {
         let members = node.status().members;
         members.len() == count && members.iter().all(|member| member.role == "voter")
@@ -74,7 +74,7 @@ async fn search_without_enough_founders_times_out_with_their_number() {
     further.bootstrap_timeout = Some(Duration::from_millis(500));
     let (runtime, machine) = (NodeRuntime::from(Handle::current()), Box::new(InMemory::new(Count::default())));
     let transport = Arc::new(network.transport());
-    let starting = Node::start_on(&runtime, searching(1, &found, 3), further, store, transport, machine);
+    let starting = Group::start_on(&runtime, searching(1, &found, 3), further, store, transport, machine);
     let error = starting.await.unwrap_err();
     assert!(matches!(error, StartError::BootstrapTimeout { .. }), "{error}");
     let text = error.to_string();

@@ -12,13 +12,13 @@ use std::{
 
 use crate::common::{DEADLINE, Mode, cluster, options, start, stores};
 use bytes::Bytes;
-use coracle_node::{Consistency, Detail, Node, Observation, RequestError, StopReason};
+use coracle_node::{Consistency, Detail, Group, Observation, RequestError, StopReason};
 use coracle_storage::{InMemory, Machine};
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
 
 /// Starts a single node, which is the leader and idle.
-async fn single_node() -> (Node, Arc<common::DiskStore>) {
+async fn single_node() -> (Group, Arc<common::DiskStore>) {
     let store = stores(1).remove(0);
     let node = start(&MemoryNetwork::new(), &store, options(1, 1)).await.unwrap();
     node.wait_for_leader(DEADLINE).await.expect("the node becomes the leader");
@@ -120,7 +120,7 @@ async fn c18_inline_state_begins_a_snapshot_outside_the_event_loop() {
     let (witness, threads) = mpsc::channel();
     let machine = Box::new(InMemory::new(Witness(witness)).inline());
     let transport = Arc::new(MemoryNetwork::new().transport());
-    let node = Node::start(options(1, 1), stores(1).remove(0), transport, machine).await.unwrap();
+    let node = Group::start(options(1, 1), stores(1).remove(0), transport, machine).await.unwrap();
     node.propose("x").await.unwrap();
     node.snapshot().await.unwrap();
     assert_ne!(threads.try_iter().last().unwrap(), thread::current().id());

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{ClusterId, Index, Term};
 use coracle_node::{
-    Consistency, Detail, External, ExternalError, ExternalState, Node, NodeEvent, NodeOptions, NodeRuntime,
+    Consistency, Detail, External, ExternalError, ExternalState, Group, NodeEvent, NodeOptions, NodeRuntime,
     Observation, Observer, RequestError, StartError, StartOptions, StopReason,
 };
 use coracle_storage::{LoadedState, StatePosition};
@@ -97,17 +97,17 @@ async fn start(
     store: &Arc<DiskStore>,
     options: NodeOptions,
     machine: External<Server>,
-) -> Result<(Node, Observer), StartError> {
+) -> Result<(Group, Observer), StartError> {
     let further = StartOptions::default();
     let observer = further.observers.observe(Detail::Changes, 1000);
     let (runtime, transport) = (NodeRuntime::from(Handle::current()), Arc::new(network.transport()));
-    let starting = Node::start_on(&runtime, options, further, store.clone(), transport, Box::new(machine));
+    let starting = Group::start_on(&runtime, options, further, store.clone(), transport, Box::new(machine));
     let node = timeout(DEADLINE, starting).await.expect("the start ends in time")?;
     Ok((node, observer))
 }
 
 /// Prevents elections from here on, however busy the machine is.
-fn keep_leader(nodes: &[Node]) {
+fn keep_leader(nodes: &[Group]) {
     for node in nodes {
         node.set_timeouts(Duration::from_millis(50), DEADLINE..=2 * DEADLINE).unwrap();
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coracle_core::{ConfigError, Event, FORMAT_MAX};
 use coracle_node::{
-    BootstrapMode, Configuration, Detail, JoinRefusal, Node, NodeEvent, NodeOptions, StartError, StopReason,
+    BootstrapMode, Configuration, Detail, Group, JoinRefusal, NodeEvent, NodeOptions, StartError, StopReason,
 };
 use coracle_storage::Store;
 use coracle_transport::Address;
@@ -26,7 +26,7 @@ fn format_of(store: &DiskStore) -> u32 {
 }
 
 /// Restarts a node with other options.
-async fn restart(network: &MemoryNetwork, store: &Arc<DiskStore>, node: Node, options: NodeOptions) -> Node {
+async fn restart(network: &MemoryNetwork, store: &Arc<DiskStore>, node: Group, options: NodeOptions) -> Group {
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
     start(network, store, options).await.unwrap()
 }

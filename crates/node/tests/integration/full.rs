@@ -7,7 +7,7 @@ use std::{
 
 use crate::common::{DEADLINE, cluster_with, options, start};
 use coracle_core::{Event, RejectReason};
-use coracle_node::{Consistency, Detail, Node, NodeEvent, NodeOptions, RequestError, StopReason};
+use coracle_node::{Consistency, Detail, Group, NodeEvent, NodeOptions, RequestError, StopReason};
 use coracle_storage::{
     Store,
     faulty::{Fault, Faults, FaultyStore, Op},
@@ -29,7 +29,7 @@ fn shorten_timeouts(options: &mut NodeOptions) {
 }
 
 /// Starts a single node, which is the leader and idle.
-async fn single_node() -> (Node, Arc<FaultyStore>) {
+async fn single_node() -> (Group, Arc<FaultyStore>) {
     let store = stores(1).remove(0);
     let mut options = options(1, 1);
     shorten_timeouts(&mut options);
@@ -41,8 +41,8 @@ async fn single_node() -> (Node, Arc<FaultyStore>) {
 }
 
 /// Returns the position of the leader, once all nodes have applied its first entry.
-async fn leader(nodes: &[Node]) -> usize {
-    let is_leader = |node: &Node| node.status().role == "leader";
+async fn leader(nodes: &[Group]) -> usize {
+    let is_leader = |node: &Group| node.status().role == "leader";
     until("there is a leader", || nodes.iter().any(is_leader)).await;
     let leader = nodes.iter().position(is_leader).unwrap();
     nodes[leader].query("", Consistency::Linearizable).await.unwrap();
@@ -53,7 +53,7 @@ async fn leader(nodes: &[Node]) -> usize {
 }
 
 /// Proposes a command until one is committed.
-async fn propose(node: &Node) {
+async fn propose(node: &Group) {
     let begun = Instant::now();
     while let Err(error) = node.propose("x").await {
         assert!(begun.elapsed() < DEADLINE, "deadline missed: {error}");
@@ -62,7 +62,7 @@ async fn propose(node: &Node) {
 }
 
 /// Spawns a proposal, which may wait for the disk.
-fn spawn_proposal(node: &Node) -> tokio::task::JoinHandle<Result<coracle_node::Reply, RequestError>> {
+fn spawn_proposal(node: &Group) -> tokio::task::JoinHandle<Result<coracle_node::Reply, RequestError>> {
     let node = node.clone();
     tokio::spawn(async move { node.propose("x").await })
 }
@@ -121,7 +121,7 @@ async fn c18_a_leader_without_space_transfers_its_leadership() {
     stores[old].faults().free();
     let applied = nodes.iter().map(|node| node.status().applied_index).max().unwrap();
     until("the node has caught up", || nodes[old].status().applied_index >= applied).await;
-    assert!(nodes.iter().all(Node::is_running));
+    assert!(nodes.iter().all(Group::is_running));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +222,7 @@ async fn a_snapshot_for_a_follower_without_space_is_sent_again() {
     let nodes = cluster_with(&network, &stores, compacting).await;
     let away = (leader(&nodes).await + 1) % 3;
     nodes[away].shutdown().await;
-    let others: Vec<&Node> = nodes.iter().enumerate().filter(|(at, _)| *at != away).map(|(_, node)| node).collect();
+    let others: Vec<&Group> = nodes.iter().enumerate().filter(|(at, _)| *at != away).map(|(_, node)| node).collect();
     while others.iter().any(|node| node.status().base_index <= nodes[away].status().last_index) {
         propose(others[0]).await;
     }

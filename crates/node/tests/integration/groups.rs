@@ -10,7 +10,7 @@ use std::{
 use crate::common::{Count, DEADLINE, DiskStore, Mode, stores, warnings::Warnings};
 use coracle_core::{GroupId, Index};
 use coracle_node::{
-    BootstrapMode, Configuration, Consistency, GroupOptions, Groups, Node, ProcessOptions, StartError, StopReason,
+    BootstrapMode, Configuration, Consistency, Group, GroupOptions, Groups, ProcessOptions, StartError, StopReason,
 };
 use coracle_storage::{InMemory, Store};
 use coracle_storage_memory::MemoryStore;
@@ -43,13 +43,13 @@ fn options(group: u64, of: u64) -> GroupOptions {
     options
 }
 
-async fn start(groups: &Groups, options: GroupOptions) -> Result<Node, StartError> {
+async fn start(groups: &Groups, options: GroupOptions) -> Result<Group, StartError> {
     let starting = groups.start(options, Box::new(InMemory::new(Count::default())));
     tokio::time::timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 
 /// Starts groups on all processes at once. Returns the nodes of each group, in the order of the processes.
-async fn start_all(processes: &[Groups], numbers: impl IntoIterator<Item = u64>) -> Vec<Vec<Node>> {
+async fn start_all(processes: &[Groups], numbers: impl IntoIterator<Item = u64>) -> Vec<Vec<Group>> {
     let mut starting = JoinSet::new();
     for number in numbers {
         for (at, process) in processes.iter().cloned().enumerate() {
@@ -63,7 +63,7 @@ async fn start_all(processes: &[Groups], numbers: impl IntoIterator<Item = u64>)
 }
 
 /// Proposes a command until one is applied: there may be no leader yet, or a new one.
-async fn propose(node: &Node) -> String {
+async fn propose(node: &Group) -> String {
     let deadline = tokio::time::Instant::now() + DEADLINE;
     loop {
         match node.propose("x").await {
@@ -74,7 +74,7 @@ async fn propose(node: &Node) -> String {
 }
 
 /// Waits for a leader, and lengthens the timeouts so that neither a busy machine nor a hung disk deposes it.
-async fn keep_leader(nodes: &[Node]) {
+async fn keep_leader(nodes: &[Group]) {
     let usual = options(1, 1).replica.raft;
     let set = |min, max| nodes.iter().for_each(|node| node.set_timeouts(usual.heartbeat_interval, min..=max).unwrap());
     loop {
@@ -91,7 +91,7 @@ async fn keep_leader(nodes: &[Node]) {
     }
 }
 
-async fn count(node: &Node) -> String {
+async fn count(node: &Group) -> String {
     let reply = node.query("", Consistency::Linearizable).await.unwrap();
     String::from_utf8(reply.data.to_vec()).unwrap()
 }
@@ -245,7 +245,7 @@ async fn writes_of_all_groups_during_a_write_are_combined() {
     disk.set(Mode::Hangs);
     let before = disk.writes.load(Ordering::SeqCst);
     disk.groups_written_max.store(0, Ordering::SeqCst);
-    let propose = |node: &Node| {
+    let propose = |node: &Group| {
         let node = node.clone();
         tokio::spawn(async move { node.propose("x").await })
     };
@@ -253,7 +253,7 @@ async fn writes_of_all_groups_during_a_write_are_combined() {
     until("the first group's write hangs", || disk.hanging.load(Ordering::SeqCst) == 1).await;
     let last: Vec<_> = groups[1..].iter().map(|nodes| nodes[0].status().last_index).collect();
     proposals.extend(groups[1..].iter().map(|nodes| propose(&nodes[0])));
-    let has_grown = |(nodes, last): (&Vec<Node>, &Index)| nodes[0].status().last_index > *last;
+    let has_grown = |(nodes, last): (&Vec<Group>, &Index)| nodes[0].status().last_index > *last;
     until("all commands are appended", || groups[1..].iter().zip(&last).all(has_grown)).await;
     disk.set(Mode::Works);
     for proposal in proposals {
@@ -273,7 +273,7 @@ async fn a_hundred_groups_on_three_processes_share_a_few_syncs() {
         keep_leader(nodes).await;
     }
     let are_equal = || {
-        let index = |node: &Node| (node.status().last_index, node.status().durable_index);
+        let index = |node: &Group| (node.status().last_index, node.status().durable_index);
         groups
             .iter()
             .all(|nodes| nodes.iter().all(|node| index(node) == index(&nodes[0]) && index(node).0 == index(node).1))
@@ -289,7 +289,7 @@ async fn a_hundred_groups_on_three_processes_share_a_few_syncs() {
             tokio::spawn(async move { node.propose("x").await })
         })
         .collect();
-    let has_all = |(nodes, last): (&Vec<Node>, &Index)| nodes.iter().all(|node| node.status().last_index > *last);
+    let has_all = |(nodes, last): (&Vec<Group>, &Index)| nodes.iter().all(|node| node.status().last_index > *last);
     until("all nodes have appended the entries", || groups.iter().zip(&last).all(has_all)).await;
     stores.iter().for_each(|store| store.disk.set(Mode::Works));
     for proposal in proposals {

@@ -9,8 +9,7 @@ use std::{
 use crate::common::{DEADLINE, DiskStore, Mode, cluster, options, start, stores};
 use coracle_core::{CallOff, Event, GroupId, Incarnation, MembershipChange, NodeId, Recovered, RejectReason};
 use coracle_node::{
-    BootstrapMode, Detail, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, NodeRole, PromotionError,
-    RequestError, StartError,
+    BootstrapMode, Detail, Group, JoinRefusal, JoinRole, MembershipError, NodeEvent, NodeOptions, NodeRole, StartError,
 };
 use coracle_replica::{Answer, AnswerState, Inquiry, Question, Wire};
 use coracle_storage::{Identity, LogBatch, StorageError, Store};
@@ -36,12 +35,12 @@ pub(crate) fn spawn_start(
     network: &MemoryNetwork,
     store: &Arc<DiskStore>,
     options: NodeOptions,
-) -> JoinHandle<Result<Node, StartError>> {
+) -> JoinHandle<Result<Group, StartError>> {
     let (network, store) = (network.clone(), store.clone());
     tokio::spawn(async move { start(&network, &store, options).await })
 }
 
-pub(crate) async fn leader(nodes: &[Node]) -> Node {
+pub(crate) async fn leader(nodes: &[Group]) -> Group {
     let mut leader = None;
     until("there is a leader", || {
         leader = nodes.iter().find(|node| node.status().role == "leader").cloned();
@@ -52,11 +51,11 @@ pub(crate) async fn leader(nodes: &[Node]) -> Node {
 }
 
 /// Adds the node at `/memory/AT` to the cluster. Retries until that node listens.
-pub(crate) async fn join(nodes: &[Node], at: u64, role: JoinRole) -> Result<NodeId, JoinError> {
+pub(crate) async fn join(nodes: &[Group], at: u64, role: JoinRole) -> Result<NodeId, MembershipError> {
     let start = Instant::now();
     loop {
         let result = leader(nodes).await.join(&Address::memory(at), role).await;
-        if !matches!(result, Err(JoinError::Unreachable { .. })) {
+        if !matches!(result, Err(MembershipError::Unreachable { .. })) {
             return result;
         }
         assert!(start.elapsed() < DEADLINE, "deadline missed: {result:?}");
@@ -64,19 +63,19 @@ pub(crate) async fn join(nodes: &[Node], at: u64, role: JoinRole) -> Result<Node
     }
 }
 
-pub(crate) async fn leave(nodes: &[Node], id: NodeId) {
+pub(crate) async fn leave(nodes: &[Group], id: NodeId) {
     remove(nodes, |_| id).await;
 }
 
 /// Removes the member that `select` returns for the current leader.
-async fn remove(nodes: &[Node], select: impl Fn(&Node) -> NodeId) -> NodeId {
+async fn remove(nodes: &[Group], select: impl Fn(&Group) -> NodeId) -> NodeId {
     let leading = leader(nodes).await;
     let id = select(&leading);
     leading.leave(id).await.unwrap();
     id
 }
 
-async fn wait_for_roles(node: &Node, expected: &[&str]) {
+async fn wait_for_roles(node: &Group, expected: &[&str]) {
     let roles = || {
         let members = node.status().members;
         let mut roles: Vec<String> = members.into_iter().map(|member| member.role).collect();
@@ -86,11 +85,11 @@ async fn wait_for_roles(node: &Node, expected: &[&str]) {
     until(&format!("the members' roles are {expected:?}"), || roles() == expected).await;
 }
 
-async fn wait_for_role(node: &Node, role: &str) {
+async fn wait_for_role(node: &Group, role: &str) {
     until(&format!("the node's role is {role}"), || node.status().role == role).await;
 }
 
-async fn propose(node: &Node, count: u64) {
+async fn propose(node: &Group, count: u64) {
     for _ in 0..count {
         node.propose("x").await.unwrap();
     }
@@ -173,7 +172,10 @@ async fn a_learner_joins_and_is_promoted_by_joining_again() {
     learner.join_role = JoinRole::Learner;
     let second = spawn_start(&network, &stores[1], learner).await.unwrap().unwrap();
     wait_for_role(&second, "learner").await;
-    assert_eq!(nodes[0].wait_until_voter(second.id(), DEADLINE).await, Err(PromotionError::Learner));
+    assert_eq!(
+        nodes[0].wait_until_voter(second.id(), DEADLINE).await,
+        Err(MembershipError::StillLearner { reason: None })
+    );
     assert_eq!(join(&nodes, 2, JoinRole::Voter).await, Ok(second.id()));
     nodes[0].wait_until_voter(second.id(), DEADLINE).await.unwrap();
     wait_for_role(&second, "follower").await;
@@ -217,7 +219,9 @@ async fn c01_a_wiped_node_is_refused_until_its_old_member_is_removed() {
 
     let waiting = spawn_start(&network, &stores[2], standby(3));
     let refused = join(&nodes, 3, JoinRole::Voter).await.unwrap_err();
-    let JoinError::Refused { refusal: JoinRefusal::Wiped { member: at }, .. } = refused else { panic!("{refused}") };
+    let MembershipError::Refused { refusal: JoinRefusal::Wiped { member: at }, .. } = refused else {
+        panic!("{refused}")
+    };
     assert_eq!(at, member);
     leave(&nodes, member).await;
     let id = join(&nodes, 3, JoinRole::Voter).await.unwrap();
@@ -236,7 +240,7 @@ async fn c02_nodes_of_other_clusters_cannot_join() {
         start(&network, &stores[1], NodeOptions { founding: BootstrapMode::Alone, ..options(2, 1) }).await.unwrap();
     first.wait_for_leader(DEADLINE).await.unwrap();
     let refused = join(std::slice::from_ref(&first), 2, JoinRole::Voter).await.unwrap_err();
-    let JoinError::Refused { refusal: JoinRefusal::OtherCluster { cluster }, .. } = refused else {
+    let MembershipError::Refused { refusal: JoinRefusal::OtherCluster { cluster }, .. } = refused else {
         panic!("{refused}")
     };
     assert_eq!(Some(cluster), second.status().cluster);
@@ -253,13 +257,13 @@ async fn a_node_that_is_unreachable_or_bootstraps_cannot_be_added() {
     let follower = nodes.iter().find(|node| node.id() != leading.id()).unwrap();
     follower.wait_for_leader(DEADLINE).await.unwrap();
     let refused = follower.join(&Address::memory(4), JoinRole::Voter).await.unwrap_err();
-    assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
+    assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");
     let refused = leading.join(&Address::memory(9), JoinRole::Voter).await.unwrap_err();
-    assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
+    assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");
     let bootstrapping = options_with(4, BootstrapMode::Peers(vec![Address::memory(9)]));
     let waiting = spawn_start(&network, &stores[3], bootstrapping);
     let refused = join(&nodes, 4, JoinRole::Voter).await.unwrap_err();
-    assert!(matches!(refused, JoinError::Refused { refusal: JoinRefusal::Founding, .. }), "{refused}");
+    assert!(matches!(refused, MembershipError::Refused { refusal: JoinRefusal::Founding, .. }), "{refused}");
     waiting.abort();
 }
 
@@ -268,7 +272,7 @@ async fn an_address_without_an_answer_does_not_become_a_member() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(1)).await;
     nodes[0].wait_for_leader(DEADLINE).await.expect("the node becomes the leader");
     let refused = nodes[0].join(&Address::memory(9), JoinRole::Voter).await.unwrap_err();
-    assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
+    assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");
     // With another voter that never answers, there would be no majority.
     propose(&nodes[0], 1).await;
     assert_eq!(nodes[0].status().members.len(), 1);
@@ -320,8 +324,8 @@ async fn a_node_that_is_removed_right_after_joining_stays_removed() {
 async fn c16_a_removed_leader_transfers_its_leadership() {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
     let nodes = cluster(&network, &stores).await;
-    let id = remove(&nodes, Node::id).await;
-    let (first, others): (Vec<Node>, Vec<Node>) = nodes.into_iter().partition(|node| node.id() == id);
+    let id = remove(&nodes, Group::id).await;
+    let (first, others): (Vec<Group>, Vec<Group>) = nodes.into_iter().partition(|node| node.id() == id);
     wait_for_role(&first[0], "removed").await;
     let next = leader(&others).await;
     next.propose("x").await.unwrap();
@@ -341,7 +345,7 @@ async fn h08_a_node_that_was_removed_while_it_was_down_learns_it_from_rejections
     wait_for_role(&back, "removed").await;
     assert!(back.is_running());
     // A removed node may join again with the same store.
-    let others: Vec<Node> = nodes.iter().filter(|node| node.id() != back.id()).cloned().collect();
+    let others: Vec<Group> = nodes.iter().filter(|node| node.id() != back.id()).cloned().collect();
     assert_eq!(join(&others, at as u64 + 1, JoinRole::Voter).await, Ok(back.id()));
     wait_for_role(&back, "follower").await;
     back.propose("x").await.unwrap();
@@ -360,7 +364,7 @@ async fn the_promotion_of_a_silent_node_is_aborted() {
     let waiting = spawn_start(&network, &stores[1], standby(2));
     let id = join(std::slice::from_ref(&first), 2, JoinRole::Voter).await.unwrap();
     let reason = CallOff::Silent { node: id };
-    assert_eq!(first.wait_until_voter(id, DEADLINE).await, Err(PromotionError::CalledOff { reason }));
+    assert_eq!(first.wait_until_voter(id, DEADLINE).await, Err(MembershipError::StillLearner { reason: Some(reason) }));
     let aborted = first.status().called_off.into_iter().map(|change| (change.reason, change.nodes));
     assert_eq!(aborted.collect::<Vec<_>>(), [(reason, vec![id])]);
     crate::common::wait_for_event(&mut events, "the leader publishes the abort", |event| {
@@ -465,7 +469,7 @@ async fn a_member_that_has_moved_joins_again_with_its_address() {
     nodes[at].shutdown().await;
     let moved = start(&network, &stores[at], NodeOptions { addresses: vec![Address::memory(9)], ..options(9, 3) });
     let moved = moved.await.unwrap();
-    let others: Vec<Node> = nodes.iter().filter(|node| node.id() != moved.id()).cloned().collect();
+    let others: Vec<Group> = nodes.iter().filter(|node| node.id() != moved.id()).cloned().collect();
     assert_eq!(join(&others, 9, JoinRole::Voter).await, Ok(moved.id()));
     until("the cluster has the new address", || {
         let members = moved.status().members;
@@ -482,5 +486,5 @@ async fn an_empty_list_of_members_and_the_removal_of_a_non_member_are_refused() 
     assert!(matches!(error, StartError::Configuration(_)), "{error}");
     let nodes = cluster(&MemoryNetwork::new(), &stores(1)).await;
     let unknown = nodes[0].change_membership(MembershipChange { set: vec![], remove: vec![NodeId(9)] }).await;
-    assert!(matches!(unknown, Err(RequestError::Rejected(RejectReason::Membership { .. }))), "{unknown:?}");
+    assert!(matches!(unknown, Err(MembershipError::Rejected(RejectReason::Membership { .. }))), "{unknown:?}");
 }

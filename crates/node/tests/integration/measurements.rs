@@ -1,6 +1,6 @@
 //! Measurements of nodes: latencies, numbers of events, and votes.
 
-use coracle_node::{Consistency, Node};
+use coracle_node::{Consistency, Group};
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
 
@@ -9,7 +9,7 @@ use crate::common::{cluster, stores};
 #[tokio::test(flavor = "multi_thread")]
 async fn latencies_are_measured_from_the_first_call_on() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(3)).await;
-    let is_leader = |node: &Node| node.status().role == "leader";
+    let is_leader = |node: &Group| node.status().role == "leader";
     until("a node is the leader", || nodes.iter().any(is_leader)).await;
     let leader = nodes.iter().find(|node| is_leader(node)).unwrap();
     leader.propose("before").await.unwrap();

@@ -5,9 +5,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, MembershipChange, NodeId, NodeRecord, RejectReason};
-use coracle_node::{
-    JoinError, JoinRole, MemberRequestError, Node, NodeRole, PromotionError, RequestError, TransferError,
-};
+use coracle_node::{Group, JoinRole, MemberRequestError, MembershipError, NodeRole, TransferError};
 use coracle_storage::InMemory;
 use coracle_transport::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError};
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
@@ -53,12 +51,12 @@ async fn member_request_may_have_had_an_effect_after_an_unanswered_question() {
 }
 
 /// Starts two nodes, of which the first has this transport. The first address of the second node is [`ALIAS`].
-async fn with_alias(network: &MemoryNetwork, transport: impl Transport + 'static) -> (Node, Node) {
+async fn with_alias(network: &MemoryNetwork, transport: impl Transport + 'static) -> (Group, Group) {
     let (stores, mut aliased) = (stores(2), options(2, 2));
     aliased.bind = aliased.addresses.clone();
     aliased.addresses.insert(0, Address::memory(ALIAS));
     let machine = Box::new(InMemory::new(Count::default()));
-    let first = Node::start(options(1, 2), stores[0].clone(), Arc::new(transport), machine);
+    let first = Group::start(options(1, 2), stores[0].clone(), Arc::new(transport), machine);
     tokio::try_join!(first, start(network, &stores[1], aliased)).unwrap()
 }
 
@@ -82,8 +80,8 @@ async fn member_request_may_have_had_an_effect_after_a_lost_response_at_another_
 }
 
 /// Returns the leader and the followers, once all of them agree on the leader.
-async fn roles(nodes: &[Node]) -> (Node, Vec<Node>) {
-    let leads = |leader: &Node| nodes.iter().all(|node| node.status().leader == Some(leader.id()));
+async fn roles(nodes: &[Group]) -> (Group, Vec<Group>) {
+    let leads = |leader: &Group| nodes.iter().all(|node| node.status().leader == Some(leader.id()));
     let mut leader = None;
     until("all nodes know the leader", || {
         leader = nodes.iter().find(|node| leads(node)).cloned();
@@ -95,7 +93,7 @@ async fn roles(nodes: &[Node]) -> (Node, Vec<Node>) {
     (leader, followers)
 }
 
-fn isolate(network: &MemoryNetwork, nodes: &[Node], node: &Node) {
+fn isolate(network: &MemoryNetwork, nodes: &[Group], node: &Group) {
     network.isolate(nodes.iter().position(|other| other.id() == node.id()).unwrap() as u64 + 1);
 }
 
@@ -107,12 +105,12 @@ async fn follower_adds_promotes_and_removes_a_node() {
     let waiting = spawn_start(&network, &stores[3], standby(4));
     let id = loop {
         match follower.join(&Address::memory(4), JoinRole::Learner).await {
-            Err(JoinError::Unreachable { .. }) => tokio::task::yield_now().await,
+            Err(MembershipError::Unreachable { .. }) => tokio::task::yield_now().await,
             joined => break joined.unwrap(),
         }
     };
     let learner = waiting.await.unwrap().unwrap();
-    assert_eq!(follower.wait_until_voter(id, DEADLINE).await, Err(PromotionError::Learner));
+    assert_eq!(follower.wait_until_voter(id, DEADLINE).await, Err(MembershipError::StillLearner { reason: None }));
     let refused = follower.transfer(Some(id)).await.unwrap_err();
     assert_eq!(refused.to_string(), format!("node {id} is a learner; only voters can become leader"));
     assert_eq!(learner.join(&Address::memory(4), JoinRole::Voter).await, Ok(id), "a learner promotes itself");
@@ -172,13 +170,13 @@ async fn follower_gets_the_same_errors_as_the_leader() {
     ] {
         let change = MembershipChange { set, remove };
         let expected = leader.change_membership(change.clone()).await;
-        assert!(matches!(expected, Err(RequestError::Rejected(RejectReason::Membership { .. }))), "{expected:?}");
+        assert!(matches!(expected, Err(MembershipError::Rejected(RejectReason::Membership { .. }))), "{expected:?}");
         assert_eq!(followers[0].change_membership(change).await, expected);
     }
     assert_eq!(followers[0].transfer(Some(NodeId(9))).await, Err(TransferError::NotMember { node: NodeId(9) }));
     followers[0].shutdown().await;
     assert_eq!(followers[0].transfer(None).await, Err(TransferError::Stopped));
-    assert_eq!(followers[0].leave(leader.id()).await, Err(RequestError::Rejected(RejectReason::Stopped)));
+    assert_eq!(followers[0].leave(leader.id()).await, Err(MembershipError::Rejected(RejectReason::Stopped)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -191,8 +189,8 @@ async fn calls_without_a_leader_fail_in_bounded_time() {
     let address = Address::memory(9);
     let (joined, left, transferred) =
         tokio::join!(node.join(&address, JoinRole::Voter), node.leave(node.id()), node.transfer(None));
-    assert_eq!(joined, Err(JoinError::NotLeader { leader: None, client_address: None }));
-    assert_eq!(left, Err(RequestError::Rejected(RejectReason::NotLeader { leader: None })));
+    assert_eq!(joined, Err(MembershipError::NotLeader { leader: None, client_address: None }));
+    assert_eq!(left, Err(MembershipError::NotLeader { leader: None, client_address: None }));
     assert!(transferred.unwrap_err().to_string().starts_with("no leader is available"));
 }
 
@@ -200,12 +198,13 @@ async fn calls_without_a_leader_fail_in_bounded_time() {
 async fn leader_of_a_released_version_is_named_in_the_error() {
     let (network, stores) = (MemoryNetwork::new(), stores(2));
     let (transport, machine) = (Arc::new(Meddling::OlderPeers.on(&network)), Box::new(InMemory::new(Count::default())));
-    let first = Node::start(options(1, 2), stores[0].clone(), transport, machine);
+    let first = Group::start(options(1, 2), stores[0].clone(), transport, machine);
     let (first, second) = tokio::try_join!(first, start(&network, &stores[1], options(2, 2))).unwrap();
     let leader = second.transfer(Some(second.id())).await.ok();
     until("the follower knows the leader", || first.status().leader == leader).await;
     assert_eq!(first.transfer(None).await, Err(TransferError::NotLeader { leader }));
-    assert_eq!(first.leave(first.id()).await, Err(RequestError::Rejected(RejectReason::NotLeader { leader })));
+    let left = first.leave(first.id()).await;
+    assert!(matches!(left, Err(MembershipError::NotLeader { leader: named, .. }) if named == leader), "{left:?}");
     first.wait_until_voter(first.id(), DEADLINE).await.unwrap();
 }
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use crate::common::{DEADLINE, cluster, options, start, stores};
-use coracle_node::{MetadataError, Node};
+use coracle_node::{Group, MetadataError};
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
 
 /// Waits until each node knows this metadata of each node, in order.
-async fn wait_for(nodes: &[Node], expected: &[&str]) {
-    let has_all = |reader: &Node| {
+async fn wait_for(nodes: &[Group], expected: &[&str]) {
+    let has_all = |reader: &Group| {
         nodes.iter().zip(expected).all(|(node, expected)| reader.metadata(node.id()).is_some_and(|it| it == *expected))
     };
     until("all nodes have the metadata of all", || nodes.iter().all(has_all)).await;

@@ -9,7 +9,8 @@ use crate::{
 use coracle_core::MemberRole;
 use coracle_core::{GroupId, NodeId};
 use coracle_node::{
-    BootstrapMode, Detail, FoundingRefusal, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, StartError,
+    BootstrapMode, Detail, FoundingRefusal, Group, JoinRefusal, JoinRole, MembershipError, NodeEvent, NodeOptions,
+    StartError,
 };
 use coracle_storage::{LogBatch, RecoveredLog, Store};
 use coracle_transport::Address;
@@ -23,13 +24,13 @@ fn options_at(at: u64, peers: &[u64]) -> NodeOptions {
 }
 
 /// Returns the position of a node that does not lead.
-async fn follower(nodes: &[Node]) -> usize {
+async fn follower(nodes: &[Group]) -> usize {
     let leading = leader(nodes).await.id();
     nodes.iter().position(|node| node.id() != leading).unwrap()
 }
 
 /// Waits until a node sees the member `id` at `/memory/AT`.
-async fn wait_for_address(node: &Node, id: NodeId, at: u64) {
+async fn wait_for_address(node: &Group, id: NodeId, at: u64) {
     let expected = [format!("/memory/{at}")];
     until(&format!("node {id} is recorded at {expected:?}"), || {
         node.status().members.iter().any(|member| member.id == id && member.addresses == expected)
@@ -146,7 +147,9 @@ async fn c01_a_copy_that_does_not_reach_the_original_is_refused_by_the_others() 
         .await;
     assert_eq!(second.status().leader, None);
     let refused = join(&nodes, 9, JoinRole::Voter).await.unwrap_err();
-    let JoinError::Refused { refusal: JoinRefusal::Copied { node, .. }, .. } = refused else { panic!("{refused}") };
+    let MembershipError::Refused { refusal: JoinRefusal::Copied { node, .. }, .. } = refused else {
+        panic!("{refused}")
+    };
     assert_eq!(node, nodes[at].id());
     nodes[at].propose("x").await.unwrap();
     wait_for_address(&leader(&nodes).await, node, at as u64 + 1).await;

@@ -8,7 +8,7 @@ use crate::{
 };
 use coracle_core::{NodeId, Role};
 use coracle_node::{
-    AppliedError, BootstrapControl, BootstrapMode, Consistency, Detail, JoinRole, LeaveOutError, Node, NodeOptions,
+    AppliedError, BootstrapControl, BootstrapMode, Consistency, Detail, Group, JoinRole, LeaveOutError, NodeOptions,
     NodeRuntime, Observation, Observer, StartError, StartOptions, StopReason,
 };
 use coracle_storage::InMemory;
@@ -23,10 +23,10 @@ async fn start_with(
     store: &Arc<DiskStore>,
     options: NodeOptions,
     further: StartOptions,
-) -> Result<Node, StartError> {
+) -> Result<Group, StartError> {
     let (runtime, machine) = (NodeRuntime::from(Handle::current()), Box::new(InMemory::new(Count::default())));
     let transport = Arc::new(network.transport());
-    let starting = Node::start_on(&runtime, options, further, store.clone(), transport, machine);
+    let starting = Group::start_on(&runtime, options, further, store.clone(), transport, machine);
     timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 
@@ -92,27 +92,6 @@ async fn a_waiting_bootstrap_warns_of_the_peer_without_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[expect(deprecated, reason = "released programs use this channel")]
-async fn the_leadership_channel_follows_an_election() {
-    let (network, stores) = (MemoryNetwork::new(), stores(3));
-    let mut nodes = cluster(&network, &stores).await;
-    let leading = leader(&nodes).await;
-    nodes.retain(|node| node.id() != leading.id());
-    let mut leadership = nodes[0].leadership();
-    let known = timeout(DEADLINE, leadership.wait_for(|current| current.leader.is_some())).await.unwrap();
-    let before = *known.unwrap();
-    leading.shutdown().await;
-    let is_next = |current: &coracle_node::Leadership| {
-        current.term > before.term && current.leader.is_some_and(|leader| leader != leading.id())
-    };
-    let next = *timeout(DEADLINE, leadership.wait_for(is_next)).await.unwrap().unwrap();
-    assert!(nodes.iter().any(|node| Some(node.id()) == next.leader));
-    nodes[0].shutdown().await;
-    let closed = async { while leadership.changed().await.is_ok() {} };
-    timeout(DEADLINE, closed).await.expect("the channel closes with the node");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stale_query_after_a_read_barrier_sees_all_acknowledged_commands() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(3)).await;
     for round in 0..30 {
@@ -132,7 +111,7 @@ async fn a_proposal_waits_until_the_chosen_member_has_applied_it() {
         assert_eq!(member.query("", Consistency::Stale).await.unwrap().data, reply.data);
     }
     let leading = leader(&nodes).await;
-    let followers: Vec<(u64, &Node)> = (1..).zip(&nodes).filter(|(_, node)| node.id() != leading.id()).collect();
+    let followers: Vec<(u64, &Group)> = (1..).zip(&nodes).filter(|(_, node)| node.id() != leading.id()).collect();
     let [(at, cut_off), (_, other)] = followers[..] else { panic!("expected two followers") };
     network.isolate(at);
     let error = leading.propose_applied_on(cut_off.id(), "x", Duration::from_millis(50)).await.unwrap_err();

@@ -15,7 +15,7 @@ use std::{
 use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index, RejectReason};
-use coracle_node::{Consistency, Detail, Node, Observation, Pipeline, Reply, RequestError};
+use coracle_node::{Consistency, Detail, Group, Observation, Pipeline, Reply, RequestError};
 use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
@@ -40,7 +40,7 @@ async fn all_completed(pipeline: &mut Pipeline<u64>) -> Vec<Completed> {
     all
 }
 
-async fn leading(nodes: &[Node]) -> &Node {
+async fn leading(nodes: &[Group]) -> &Group {
     until("a node is the leader", || nodes.iter().any(|node| node.status().role == "leader")).await;
     nodes.iter().find(|node| node.status().role == "leader").unwrap()
 }
@@ -148,11 +148,11 @@ impl StateMachine for Failing {
 }
 
 /// Starts a node with a [`Failing`] state machine, and waits until it leads. Returns the counter of its queries, too.
-async fn start_failing() -> (Node, Arc<AtomicUsize>) {
+async fn start_failing() -> (Group, Arc<AtomicUsize>) {
     let queries = Arc::new(AtomicUsize::new(0));
     let machine = Box::new(Failing { applied: Index::ZERO, has_failed: false, queries: queries.clone() });
     let transport = Arc::new(MemoryNetwork::new().transport());
-    let starting = Node::start(options(1, 1), Arc::new(MemoryStore::new()), transport, machine);
+    let starting = Group::start(options(1, 1), Arc::new(MemoryStore::new()), transport, machine);
     let node = tokio::time::timeout(DEADLINE, starting).await.unwrap().unwrap();
     leading(slice::from_ref(&node)).await;
     (node, queries)
@@ -316,7 +316,7 @@ async fn clients_that_read_in_turns_come_to_share_their_rounds() {
     let node = leading(&nodes).await;
     node.propose("first").await.unwrap();
     let mut observer = node.observe(Detail::Traffic);
-    let client = |node: Node| async move {
+    let client = |node: Group| async move {
         for _ in 0..READS {
             node.query(Bytes::new(), Consistency::Linearizable).await.unwrap();
         }

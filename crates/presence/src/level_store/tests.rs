@@ -11,7 +11,8 @@ use super::*;
 /// Database that takes 400 ms to read many keys.
 struct SlowKv(Arc<dyn Kv>);
 
-impl store::Backend for SlowKv {
+#[async_trait::async_trait]
+impl store::Kv for SlowKv {
     async fn call(&self, call: Call) -> coracle_level::Result<Answer> {
         if matches!(call, Call::Page { .. } | Call::Snapshot { .. }) {
             sleep(Duration::from_millis(400)).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_kv::{
     Condition, Error, Expiry, KeyRange, Level, ReadAt, Result, Snapshot, Step, Transaction, internal::Backoff,
+    store::KvExt,
 };
 use tokio::{
     time::{Instant, sleep},

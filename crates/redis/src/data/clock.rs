@@ -11,7 +11,7 @@ use std::{
 use coracle_kv::{
     Error, ReadAt,
     procedure::StateReader,
-    store::{Kv, ReadRequest, ReadResponse, WriteRequest},
+    store::{Kv, KvExt, ReadRequest, ReadResponse, WriteRequest},
 };
 use parking_lot::Mutex;
 

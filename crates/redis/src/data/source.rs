@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, KeyRange, ReadAt, Result, Revision,
     procedure::{KeyCount, StateReader},
-    store::{Kv, ReadRequest, ReadResponse, ScanPage, ScanSpec},
+    store::{Kv, KvExt, ReadRequest, ReadResponse, ScanPage, ScanSpec},
 };
 
 use super::clock::{AgreedStart, RESOLUTION_MIN};

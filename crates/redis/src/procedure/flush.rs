@@ -8,7 +8,7 @@ use coracle_kv::{
     Condition, Error, KeyRange, LeaseId, Level, ReadAt, Result, Step, Transaction,
     handle::LeaseStatus,
     history::{Operand, Relation},
-    store::{Kv, ReadRequest, ReadResponse, WriteRequest},
+    store::{Kv, KvExt, ReadRequest, ReadResponse, WriteRequest},
 };
 use futures_util::{
     FutureExt,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, Level, Revision, Transaction,
     procedure::{CLAIMS, ELEMENTS, Effect, Effects},
+    store::KvExt,
     store::{WriteRequest, WriteResponse},
 };
 use coracle_level::MemoryKv;

@@ -37,7 +37,7 @@ use coracle_kv::{
     handle::Sessions,
     internal::retry,
     procedure::{LocalReplica, StateReader},
-    store::{Answer, Call, Kv, OrderedWriter, WriteRequest, WriteResponse},
+    store::{Answer, Call, Kv, KvExt, OrderedWriter, WriteRequest, WriteResponse},
 };
 use coracle_listener::{Account, Budget, Purpose};
 

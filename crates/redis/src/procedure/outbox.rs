@@ -15,7 +15,7 @@ use coracle_kv::{
     auth::UserId,
     internal::simulator::limit,
     procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, Margin, fingerprint, split_versioned},
-    store::{Kv, WriteRequest, WriteResponse},
+    store::{Kv, KvExt, WriteRequest, WriteResponse},
 };
 
 use super::message::{self, Message, TicketKey};

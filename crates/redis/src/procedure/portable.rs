@@ -19,6 +19,7 @@ use coracle_kv::{
     Condition, Error, KeyRange, Level, ReadAt, Result, Revision, Step, Transaction,
     internal::Backoff,
     procedure::Effect,
+    store::KvExt,
     store::{WriteRequest, WriteResponse},
 };
 use tokio::{

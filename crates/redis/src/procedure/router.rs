@@ -21,7 +21,7 @@ use coracle_kv::{
     auth::UserId,
     internal::retry,
     procedure::{Leadership, LocalReplica, Notice, StateReader},
-    store::{self, Answer, Call, IdempotencyKey, Kv, KvPipeline, Pipeline, WriteRequest},
+    store::{self, Answer, Call, IdempotencyKey, Kv, KvExt, KvPipeline, Pipeline, WriteRequest},
 };
 use coracle_listener::{Account, Budget, Purpose};
 use futures_util::future::OptionFuture;
@@ -333,7 +333,8 @@ pub(super) struct RoutedKv {
     pub(super) account: Account,
 }
 
-impl store::Backend for RoutedKv {
+#[async_trait::async_trait]
+impl store::Kv for RoutedKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         self.kv.call(call).await
     }

@@ -13,7 +13,7 @@ use std::{
 use coracle_kv::{
     Error, Level, ReadAt, Result, Revision,
     procedure::{LocalReplica, Margin, StateReader, is_client_key},
-    store::Kv,
+    store::{Kv, KvExt},
 };
 use coracle_listener::Purpose;
 

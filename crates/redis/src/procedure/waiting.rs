@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Key, Level, ReadAt, store::WatchSpec};
+use coracle_kv::{Error, Key, Level, ReadAt, store::KvExt, store::WatchSpec};
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::{

@@ -8,6 +8,7 @@ use std::{
 use bytes::Bytes;
 use coracle_kv::{
     Change, Changes, Error, KeyRange, Level, ReadAt, Revision,
+    store::KvExt,
     store::{ChangeStream, WatchSpec},
 };
 use futures_util::StreamExt;
@@ -301,7 +302,8 @@ mod tests {
     /// A store that passes each watch through a function.
     struct Watched<F>(Arc<dyn Kv>, F);
 
-    impl<F: Fn(ChangeStream) -> ChangeStream + Send + Sync> store::Backend for Watched<F> {
+    #[async_trait::async_trait]
+    impl<F: Fn(ChangeStream) -> ChangeStream + Send + Sync> store::Kv for Watched<F> {
         async fn call(&self, call: Call) -> Result<Answer, Error> {
             self.0.call(call).await
         }

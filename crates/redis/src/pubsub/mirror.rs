@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Change, Error, KeyRange, ReadAt, Revision, Watch, internal::Backoff, store::ScanSpec};
+use coracle_kv::{Change, Error, KeyRange, ReadAt, Revision, Watch, internal::Backoff, store::KvExt, store::ScanSpec};
 use futures_util::Stream;
 use parking_lot::Mutex;
 use tokio::{

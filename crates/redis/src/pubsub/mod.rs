@@ -29,6 +29,7 @@ use bytes::Bytes;
 use coracle_kv::{
     Error, Expiry, Level, Revision,
     procedure::{Effect, Effects, Margin, StateReader},
+    store::KvExt,
     store::{WriteRequest, WriteResponse},
 };
 use parking_lot::Mutex;

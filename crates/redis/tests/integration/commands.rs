@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use coracle_level::{
     Level, MemoryKv, ReadAt,
-    store::{Kv, ReadRequest, ReadResponse},
+    store::{Kv, KvExt, ReadRequest, ReadResponse},
 };
 use coracle_test_scope::{has_redis_7_0, require};
 use tokio::{

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coracle_level::{
     Error, MemoryKv, ReadAt, Result,
     auth::User,
-    store::{self, Answer, Call, ChangeStream, Kv, WatchSpec},
+    store::{self, Answer, Call, ChangeStream, Kv, KvExt, WatchSpec},
     wire::{Op, Txn},
 };
 use coracle_redis::{Credentials, Gate, Login, Options, Rights, Status, Stream, reject, serve};
@@ -182,7 +182,8 @@ async fn consistency_of_reads_is_a_choice_of_the_connection() {
 /// A store that can only serve stale reads.
 struct CutOff(Arc<dyn Kv>);
 
-impl store::Backend for CutOff {
+#[async_trait::async_trait]
+impl store::Kv for CutOff {
     async fn call(&self, call: Call) -> Result<Answer> {
         match call {
             Call::GetMany { at: ReadAt::Linearizable, .. } => Err(Error::Rejected("no quorum".to_owned())),

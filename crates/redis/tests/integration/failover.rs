@@ -12,7 +12,7 @@ use std::{
 use coracle_level::{
     Error, MemoryKv, Result,
     procedure::LocalReplica,
-    store::{self, Answer, Call, ChangeStream, Kv, SessionId, WatchSpec, WriteRequest},
+    store::{self, Answer, Call, ChangeStream, Kv, KvExt, SessionId, WatchSpec, WriteRequest},
 };
 use tokio::{sync::Notify, time::timeout};
 
@@ -60,7 +60,8 @@ impl Cluster {
     }
 }
 
-impl store::Backend for Cluster {
+#[async_trait::async_trait]
+impl store::Kv for Cluster {
     async fn call(&self, call: Call) -> Result<Answer> {
         match &call {
             Call::Update { update: WriteRequest::Effects(effects), .. }

@@ -31,7 +31,8 @@ impl FailingStore {
     }
 }
 
-impl store::Backend for FailingStore {
+#[async_trait::async_trait]
+impl store::Kv for FailingStore {
     async fn call(&self, call: Call) -> Result<Answer> {
         if matches!(call, Call::GetMany { .. } | Call::ContainsMany { .. }) {
             self.check()?;

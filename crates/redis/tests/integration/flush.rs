@@ -7,7 +7,7 @@ use coracle::testing::TestCluster;
 use coracle_level::{
     Condition, KeyRange, LeaseId, Level, MemoryKv, Outcome, Result, Step, Transaction, WriteBatch,
     history::{HistoryCommand, Operand, Relation, Retention},
-    store::{self, Answer, Call, ChangeStream, Kv, WatchSpec, WriteRequest},
+    store::{self, Answer, Call, ChangeStream, Kv, KvExt, WatchSpec, WriteRequest},
 };
 use coracle_redis::{Member, Server, Topology};
 use tokio::{net::TcpListener, sync::watch};
@@ -48,7 +48,8 @@ fn is_clear(step: &Step) -> bool {
     matches!(step, Step::Clear { .. })
 }
 
-impl store::Backend for Remote {
+#[async_trait::async_trait]
+impl store::Kv for Remote {
     async fn call(&self, call: Call) -> Result<Answer> {
         if let Call::Update { update: WriteRequest::Transaction(transaction), .. } = &call
             && transaction.then.first().is_some_and(self.1)

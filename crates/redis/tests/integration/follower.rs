@@ -171,7 +171,8 @@ async fn until(holds: impl Fn() -> bool) {
     timeout(DEADLINE, reached).await.expect("the store waits in vain");
 }
 
-impl store::Backend for Follower {
+#[async_trait::async_trait]
+impl store::Kv for Follower {
     async fn call(&self, call: Call) -> Result<Answer> {
         let gate = self.state.gate.lock().unwrap().clone();
         match &call {

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle::testing::TestCluster;
 use coracle_level::{
-    Level, Limits, MemoryKv,
+    Level, MemoryKv,
     auth::{UserChange, UserCommand, UserRole},
     store::Kv,
+    store::Limits,
 };
 use coracle_test_scope::{has_redis_7_0, require};
 

@@ -340,7 +340,8 @@ struct Revoking {
     root: Arc<dyn Kv>,
 }
 
-impl store::Backend for Revoking {
+#[async_trait::async_trait]
+impl store::Kv for Revoking {
     async fn call(&self, call: Call) -> Result<Answer> {
         if matches!(call, Call::Snapshot { .. }) {
             set(&self.root.users().unwrap(), "app", UserRole::Write(Bytes::from("b:"))).await;

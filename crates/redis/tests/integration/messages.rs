@@ -227,7 +227,8 @@ struct Limited {
     is_full: AtomicBool,
 }
 
-impl store::Backend for Limited {
+#[async_trait::async_trait]
+impl store::Kv for Limited {
     async fn call(&self, call: Call) -> Result<Answer> {
         if matches!(call, Call::Update { .. }) && self.is_full.load(Ordering::Relaxed) {
             return Err(Error::QuotaExceeded { quota: 1, size: 2 });

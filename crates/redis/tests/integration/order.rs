@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use coracle_level::{MemoryKv, ReadAt, Revision, store::Kv};
+use coracle_level::{MemoryKv, ReadAt, Revision, store::KvExt};
 use coracle_test_scope::quick_or_full;
 
 use crate::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use coracle::testing::TestCluster;
-use coracle_level::{MemoryKv, ReadAt};
+use coracle_level::{MemoryKv, ReadAt, store::KvExt};
 use tokio::task::JoinSet;
 
 use crate::common::{Client, DEADLINE, new_client, start, wait_for_clients};

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 use bytes::Bytes;
 use coracle_level::{
     KeyRange, Level, MemoryKv,
-    store::Kv,
+    store::{Kv, KvExt},
     wire::{Op, Txn},
 };
 

@@ -7,7 +7,7 @@ use coracle_level::{
     Change, KeyRange, Level, MemoryKv,
     history::{HistoryCommand, Retention},
     procedure::CLAIMS,
-    store::{Kv, WriteRequest},
+    store::{KvExt, WriteRequest},
 };
 use coracle_redis::check::check;
 use coracle_test_scope::{require, runs_all_rounds};

@@ -66,7 +66,8 @@ impl SlowStore {
     }
 }
 
-impl store::Backend for SlowStore {
+#[async_trait::async_trait]
+impl store::Kv for SlowStore {
     async fn call(&self, call: Call) -> Result<Answer> {
         match call {
             Call::GetMany { .. } => _ = self.reads.fetch_add(1, Ordering::Relaxed),

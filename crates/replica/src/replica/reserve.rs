@@ -5,7 +5,6 @@
 //!
 //! Commands that may add only a little are admitted at the reserve, until they have used up its first half, the margin.
 
-mod compat;
 mod internal;
 
 use std::{collections::BTreeMap, time::Duration};

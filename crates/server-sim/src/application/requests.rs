@@ -62,7 +62,7 @@ fn entries(reply: &Reply) -> Vec<String> {
 impl Application {
     pub(super) async fn execute(&self, group: u64, request: Request) -> Outcome<Vec<String>> {
         let node = || self.node(group);
-        if node().is_ok_and(|node| node.is_hibernating()) {
+        if node().is_ok_and(|node| node.group().is_hibernating()) {
             count("requests to hibernating groups");
         }
         let done = match request {
@@ -121,12 +121,12 @@ async fn append_and_wait(node: &Node, entry: String) -> Outcome<Vec<String>> {
 }
 
 fn metadata(node: &Node) -> Vec<String> {
-    let members = &node.raft_status().membership.nodes;
+    let members = &node.group().raft_status().membership.nodes;
     members.iter().map(|member| String::from_utf8_lossy(&member.metadata).into_owned()).collect()
 }
 
 async fn catch_up(node: &Node) -> Outcome<Vec<String>> {
-    node.catch_up().await?;
+    node.group().catch_up().await?;
     Ok(entries(&node.query("", Consistency::Stale).await?))
 }
 
@@ -150,7 +150,7 @@ async fn subscribe(node: &Node) -> Vec<String> {
 
 async fn observe(node: &Node) -> Vec<String> {
     let mut observer = node.observe(Detail::Traffic);
-    let status = node.raft_status();
+    let status = node.group().raft_status();
     let mut leaders = vec![(status.term, status.leader)];
     let read = async {
         while let Some(observation) = observer.next().await {

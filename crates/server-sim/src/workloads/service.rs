@@ -19,7 +19,7 @@ use coracle::{
         pb::{self, typed_machine_client::TypedMachineClient},
         typed::RemoteHandle,
     },
-    level::{Level, ReadAt, store::Kv},
+    level::{Level, ReadAt, store::KvExt},
     typed::{Protocol, TypedError},
 };
 use fastrand::Rng;

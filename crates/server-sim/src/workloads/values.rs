@@ -11,7 +11,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle::level::{Level, ReadAt, Result, Revision, WriteBatch, history::RangeQuery};
+use coracle::{
+    level::store::KvExt,
+    level::{Level, ReadAt, Result, Revision, WriteBatch, history::RangeQuery},
+};
 use coracle_etcd::pb;
 use fastrand::Rng;
 use parking_lot::Mutex;

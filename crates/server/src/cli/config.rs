@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 use super::sources::options_in_files;
 use crate::{
     common::{connect::ClusterArgs, exit::Outcome, out},
-    serve::written::{key, keys},
+    serve::written::key,
 };
 
 const HEAD: &str = "\
@@ -19,8 +19,7 @@ const HEAD: &str = "\
 pub(crate) fn run(cluster: &ClusterArgs) -> Outcome {
     let options = options_in_files();
     if cluster.json {
-        // Renamed options also keep their old key, which scripts may read.
-        let defaults = options.iter().flat_map(|option| keys(option).map(|key| (key.to_owned(), default(option))));
+        let defaults = options.iter().map(|option| (key(option).to_owned(), default(option)));
         return out::line(Json::Object(defaults.collect()));
     }
     out::bytes(file(&options).as_bytes())

@@ -16,7 +16,7 @@ use crate::{
         exit::{Code, Failure, Outcome},
         secrets::hide_logins,
     },
-    serve::written::{CONFIG, Setting, Written, keys},
+    serve::written::{CONFIG, Setting, Written, key},
 };
 
 /// Looks up an environment variable.
@@ -122,9 +122,8 @@ impl Sources {
 fn from_environment(options: &[Arg], variables: Variables<'_>) -> Result<Vec<(Setting, String)>, Error> {
     let mut settings = Vec::new();
     for option in options {
-        let names = keys(option).map(|key| format!("CORACLE_{}", key.to_uppercase().replace('-', "_")));
-        let mut set = names.filter_map(|name| Some((variables(&name).filter(|value| !value.is_empty())?, name)));
-        let Some((value, name)) = set.next() else { continue };
+        let name = format!("CORACLE_{}", key(option).to_uppercase().replace('-', "_"));
+        let Some(value) = variables(&name).filter(|value| !value.is_empty()) else { continue };
         let setting = Setting::new(option, vec![value]).map_err(|reason| invalid(format!("{name}: {reason}")))?;
         settings.extend(setting.map(|setting| (setting, name)));
     }
@@ -141,7 +140,7 @@ fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Err
         .map_err(|error| invalid(format!("{place} is not valid{}", syntax_error(&text, &error))))?;
     let mut settings = Vec::new();
     for (name, value) in table {
-        let Some(option) = options.iter().find(|option| keys(option).any(|key| key == name)) else {
+        let Some(option) = options.iter().find(|option| key(option) == name) else {
             return Err(invalid(format!(
                 "unknown option \"{name}\" in {place}; run `coracle config` to list all options"
             )));
@@ -259,25 +258,10 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_expect_also_has_its_old_name_in_every_source() {
-        for (line, variables, file) in [
-            ("--bootstrap-expect 3", &[("CORACLE_FOUNDERS", "5")][..], "founders = 5"),
-            ("--founders 3", &[("CORACLE_BOOTSTRAP_EXPECT", "5")], "bootstrap-expect = 5"),
-            ("--founders=3", &[], ""),
-        ] {
-            let args = read(&format!("/memory/1 --discover {line}"), variables, file).unwrap();
-            assert_eq!(args.bootstrap_expect, Some(3), "{line}");
-            assert!(args.written.command(&WAYS, &[]).ends_with(" /memory/1"), "{line}");
-        }
-        for name in ["CORACLE_BOOTSTRAP_EXPECT", "CORACLE_FOUNDERS"] {
-            let args = read("/memory/1", &[("CORACLE_DISCOVER", "true"), (name, "3")], "").unwrap();
-            assert_eq!(args.bootstrap_expect, Some(3), "{name}");
-        }
-        for key in ["bootstrap-expect", "founders"] {
-            let args = read("/memory/1", &[], &format!("discover = true\n{key} = 3")).unwrap();
-            assert_eq!(args.bootstrap_expect, Some(3), "{key}");
-        }
-        assert!(!read("--help", &[], "").unwrap_err().to_string().contains("founders"));
+    fn name_of_two_words_is_read_from_every_source() {
+        let variables = [("CORACLE_DISCOVER", "true"), ("CORACLE_BOOTSTRAP_EXPECT", "3")];
+        assert_eq!(read("/memory/1", &variables, "").unwrap().bootstrap_expect, Some(3));
+        assert_eq!(read("/memory/1", &[], "discover = true\nbootstrap-expect = 5").unwrap().bootstrap_expect, Some(5));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use coracle::{
         Client, ClusterError, NodeView,
         pb::{Problem, Role},
     },
-    level::{Error, ReadAt, store::Kv},
+    level::{Error, ReadAt, store::KvExt},
 };
 use futures_util::future::{Either, join_all, select, select_ok};
 use serde_json::json;

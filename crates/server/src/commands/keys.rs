@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
     Condition, Error, Expiry, KeyRange, LeaseId, Level, ReadAt, Revision, Step, StepResult, Transaction, Value,
-    store::{Kv, ReadRequest, ReadResponse},
+    store::{KvExt, ReadRequest, ReadResponse},
 };
 use coracle_redis::copy::{Row, reserved, without_reserved};
 use serde_json::{Value as Json, json};

@@ -8,7 +8,7 @@ use coracle::{
     level::{
         Error, LeaseId, ReadAt,
         handle::LeaseStatus,
-        store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
+        store::{KvExt, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
     },
 };
 use serde_json::json;

@@ -4,7 +4,6 @@
 pub(crate) mod bench;
 #[cfg(feature = "tls")]
 pub(crate) mod certs;
-mod compat;
 pub(crate) mod demo;
 mod encoding;
 pub(crate) mod health;

@@ -5,7 +5,7 @@ use clap::Args;
 use coracle::level::{
     KeyRange, ReadAt, Versioned,
     procedure::is_client_key,
-    store::{Kv, ScanSpec},
+    store::{Kv, KvExt, ScanSpec},
 };
 use coracle_redis::copy::Row;
 use serde_json::json;

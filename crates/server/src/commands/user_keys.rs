@@ -6,7 +6,7 @@ use clap::Args;
 use coracle::level::{
     Error, KeyRange, ReadAt,
     procedure::{RESERVED, SPACES, client_ranges},
-    store::{Kv, ReadRequest, ReadResponse, ScanSpec},
+    store::{Kv, KvExt, ReadRequest, ReadResponse, ScanSpec},
 };
 
 use crate::common::{

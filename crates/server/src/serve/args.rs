@@ -64,7 +64,7 @@ pub(crate) struct ServeArgs {
     pub(crate) discover: bool,
     /// With --discover: if no cluster exists, bootstrap one from exactly this many nodes. Must be the same on all of
     /// them
-    #[arg(long, alias = "founders", value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
+    #[arg(long, value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
     pub(crate) bootstrap_expect: Option<u16>,
     /// If this node has lost its data, replace the member at its address instead of failing. Set it on all nodes, with
     /// --peers or --join

@@ -153,7 +153,7 @@ fn from_stop_reason(
 /// Returns the failure for a node that has stopped, unless it was shut down.
 pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &Node) -> Outcome {
     let status = &node.status();
-    let fatal = node.fatal_error();
+    let fatal = node.group().fatal_error();
     let has_lost_writes = matches!(fatal, Some(Fatal::LostLog { .. }));
     if matches!(reason, StopReason::Damaged(_))
         && !has_lost_writes

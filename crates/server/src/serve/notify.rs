@@ -64,7 +64,8 @@ impl ServiceManager {
     /// Reports that the node is ready once it has caught up with its leader, so that a rolling restart does not stop
     /// the next node too early. A node without a leader or without disk space cannot catch up, and is not waited for.
     pub(super) async fn report_ready(self, node: Node) {
-        while self.0.is_some() && node.wait_for_leader(LEADER_WAIT).await.is_some() && node.no_space().is_none() {
+        while self.0.is_some() && node.wait_for_leader(LEADER_WAIT).await.is_some() && node.group().no_space().is_none()
+        {
             let next = time::Instant::now() + CATCH_UP_INTERVAL;
             if let Ok(Ok(_)) = time::timeout(LEADER_WAIT, node.read_barrier()).await {
                 break;

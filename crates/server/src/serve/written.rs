@@ -2,7 +2,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    fmt, iter,
+    fmt,
     os::unix::ffi::OsStrExt,
 };
 
@@ -22,11 +22,6 @@ pub(crate) const WAYS: [&str; 6] = ["peers", "join", "learner", "standby", "disc
 /// Returns an option's key in the config file.
 pub(crate) fn key(option: &Arg) -> &str {
     option.get_long().unwrap_or(ADDRESSES)
-}
-
-/// Returns an option's current key, followed by its keys in earlier versions.
-pub(crate) fn keys(option: &Arg) -> impl Iterator<Item = &str> {
-    iter::once(key(option)).chain(option.get_all_aliases().unwrap_or_default())
 }
 
 /// An option with its value, as command-line arguments.
@@ -99,8 +94,7 @@ impl Written {
                 Some(Err(name)) => (Some(name), None),
                 Some(Ok((name, value))) => (Some(name), Some(value)),
             };
-            let option =
-                options.iter().find(|option| !option.is_positional() && keys(option).any(|key| Some(key) == name));
+            let option = options.iter().find(|option| !option.is_positional() && Some(key(option)) == name);
             let id = option.map_or(name.unwrap_or(ADDRESSES), |option| option.get_id().as_str());
             let mut typed = vec![arg.clone()];
             if value.is_none() && option.is_some_and(|option| option.get_action().takes_values()) {

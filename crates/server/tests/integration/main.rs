@@ -14,6 +14,7 @@ mod following;
 mod large_keys;
 mod moving;
 #[cfg(target_os = "linux")]
+mod nodejs_names;
 mod open_files;
 mod partial_failures;
 mod partial_restore;

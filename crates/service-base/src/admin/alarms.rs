@@ -21,7 +21,7 @@ pub(crate) struct Alarms(Mutex<Option<(Instant, Answers)>>);
 
 impl Alarms {
     pub(crate) async fn list(&self, local: &LocalNode) -> Vec<AlarmMember> {
-        let status = local.node.raft_status();
+        let status = local.node.group().raft_status();
         let members: Vec<NodeId> = status.membership.nodes.iter().map(|member| member.id).collect();
         let answers = self.ask(local, &members).await;
         let at_reserve = short_of_space(&Vec::from_iter(status.membership.voters()), &answers);

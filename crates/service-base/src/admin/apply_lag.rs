@@ -50,11 +50,11 @@ impl LocalNode {
             sleep(Budget::THROTTLE_INTERVAL).await;
             while requests.try_join_next().is_some() {}
             let StoreState::Running(store) = StoreState::of(&self.node) else { continue };
-            let status = store.raft_status();
+            let status = store.group().raft_status();
             // An entry counts only once it is durable here, so that a slow link or log does not hold the others back.
             let ready = status.commit_index.min(status.durable_index);
             let is_lagging = lag.needs_throttling(ready, status.applied_index, Instant::now());
-            let is_impaired = status.is_full || status.is_state_behind || store.is_rebuilding();
+            let is_impaired = status.is_full || status.is_state_behind || store.group().is_rebuilding();
             // A restarted node may be much further behind than its first samples show.
             let is_starting = started.elapsed() < LAG_MAX;
             if !is_lagging || is_impaired || is_starting || !status.membership.is_voter(status.id) {

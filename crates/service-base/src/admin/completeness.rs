@@ -12,6 +12,7 @@ use coracle::{
     Node, NodeRole, Problem, ProblemKind,
     core::{Index, Withdrawal},
     internal::StoreState,
+    level::store::KvExt,
     level::{Error, ReadAt, Result, wire::is_user_command},
 };
 use tokio::{
@@ -95,7 +96,7 @@ impl Completeness {
         }
         let (table, mut receiver) = watch::channel(Table::Awaited);
         tasks.spawn(look_for_creation(node.clone(), table));
-        if node.raft_status().leader.is_some() {
+        if node.group().raft_status().leader.is_some() {
             // This usually takes one round trip, and keeps the server from starting unready.
             let _ = receiver.wait_for(|table| *table != Table::Awaited).await;
         }
@@ -185,7 +186,7 @@ async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
         let is_cut_off = is_cut_off(node, started);
         // The stored commit index lags (C6), so a lost state may have applied any entry in the log.
         if has_replayed(node)
-            && (continues_stored_users(node) || is_cut_off && !node.has_unapplied(is_user_command).await)
+            && (continues_stored_users(node) || is_cut_off && !node.group().has_unapplied(is_user_command).await)
         {
             return;
         }
@@ -194,7 +195,7 @@ async fn complete_without_quorum(node: &Node, table: &watch::Sender<Table>) {
 }
 
 fn is_cut_off(node: &Node, started: Instant) -> bool {
-    let status = node.raft_status();
+    let status = node.group().raft_status();
     // A node with a full disk cannot catch up with its leader.
     started.elapsed() >= LEADER_TIMEOUT && (status.leader.is_none() || status.is_full)
 }
@@ -218,14 +219,14 @@ fn continues_stored_users(node: &Node) -> bool {
 /// Returns whether the node is a member, and has applied everything that it knows to be committed.
 fn has_replayed(node: &Node) -> bool {
     let is_member = !matches!(node.status().role(), Some(NodeRole::Joining | NodeRole::Removed));
-    let status = node.raft_status();
+    let status = node.group().raft_status();
     // The role can change before the status that commits the membership is published.
     let has_joined = is_member
         && status.membership.node(status.id).is_some()
         && (status.leader.is_none() || status.membership_index <= status.commit_index);
     // A node that bootstraps the cluster writes the first entry itself, so that entry says nothing about what the
     // cluster has done since. The exception is an only member that has withdrawn, which may never write another.
-    let is_alone = matches!(node.withdrawal(), Some(Withdrawal::AddressInOtherCluster { .. }));
+    let is_alone = matches!(node.group().withdrawal(), Some(Withdrawal::AddressInOtherCluster { .. }));
     let first = if is_alone { Index::ZERO } else { Index(2) };
     has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(first)
 }

@@ -43,7 +43,7 @@ impl LocalNode {
             {
                 tracing::warn!("{problem}");
             }
-            if self.node.raft_status().leader.is_some() {
+            if self.node.group().raft_status().leader.is_some() {
                 sleep(CHECK_INTERVAL).await;
             } else if self.node.wait_for_leader(CHECK_INTERVAL).await.is_none() {
                 // A stopping node returns at once.
@@ -96,15 +96,15 @@ impl LocalNode {
 
     /// Returns the node's timing and its warnings.
     pub(super) fn own_timing(&self) -> pb::Diagnosis {
-        let status = self.node.raft_status();
+        let status = self.node.group().raft_status();
         let peers = status.membership.nodes.iter().filter_map(|member| {
-            let ping = self.node.recent_ping(member.id)?;
+            let ping = self.node.group().recent_ping(member.id)?;
             let round_trip_us = micros(ping.round_trip);
             Some(pb::PeerTiming { node_id: member.id.0, round_trip_us, clock_skew_us: ping.clock_skew_us })
         });
         let warnings = self.diagnosis().problems.into_iter().filter(|problem| TIMING_WARNINGS.contains(&problem.kind));
         pb::Diagnosis {
-            sync_time_us: micros(self.node.write_time()),
+            sync_time_us: micros(self.node.group().write_time()),
             peers: peers.collect(),
             warnings: warnings.map(|problem| problem.to_string()).collect(),
         }
@@ -113,7 +113,7 @@ impl LocalNode {
     /// Extends `timeout`, which suits a nearby member, by the latency to `member`. A request takes two round trips, or
     /// three if the member has several addresses.
     pub(super) fn timeout_for(&self, member: NodeId, timeout: Duration) -> Duration {
-        timeout + 4 * self.node.recent_ping(member).map_or(Duration::ZERO, |ping| ping.round_trip)
+        timeout + 4 * self.node.group().recent_ping(member).map_or(Duration::ZERO, |ping| ping.round_trip)
     }
 
     pub(super) fn diagnosis_metrics(&self) -> [Metric; 5] {

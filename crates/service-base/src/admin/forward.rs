@@ -208,7 +208,7 @@ impl LocalNode {
 
     /// Passes a note from the Redis port to the leader's. It is lost if that fails, or if the leader is too old.
     pub(crate) async fn send_redis_note(&self, note: Bytes) {
-        if let Some(leader) = self.node.raft_status().leader.filter(|leader| *leader != self.node.id()) {
+        if let Some(leader) = self.node.group().raft_status().leader.filter(|leader| *leader != self.node.id()) {
             let _ = self.ask(leader, [&[REDIS_NOTE][..], &note].concat(), READ_TIMEOUT).await;
         }
     }
@@ -219,7 +219,8 @@ impl LocalNode {
     }
 
     fn describe(&self) -> Description {
-        let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
+        let ((redis_host, port), status) =
+            (self.redis.lock().clone().unwrap_or_default(), self.node.group().raft_status());
         let has_leader = status.leader.is_some() && self.node.is_running();
         let applied_index = status.applied_index.0;
         let appointed = Some(self.appointed());
@@ -235,7 +236,7 @@ impl LocalNode {
             appointed,
             is_impaired,
             is_disk_low: status.is_full || self.node.disk_usage().is_some_and(|disk| disk.is_low()),
-            is_damaged: status.damaged_entries > 0 || self.node.is_rebuilding(),
+            is_damaged: status.damaged_entries > 0 || self.node.group().is_rebuilding(),
             serves_etcd: Some(self.settings.serves_etcd),
         }
     }

@@ -22,13 +22,14 @@ use std::{
 };
 
 use coracle::{
-    JoinError, JoinRole, LatencyHistogram, MemberStatus, Node, NodeRole, NodeStatus, RequestError, TransferError,
+    JoinRole, LatencyHistogram, MemberStatus, MembershipError, Node, NodeRole, NodeStatus, RequestError, TransferError,
     client::{
         ClusterError, Refusal, RefusalKind,
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
     core::{CallOff, CalledOff, Index, MemberRole, MembershipChange, NodeId, RejectReason, Term},
     internal::{OtherGroups, StoreState, is_store_comparing, name_reordered_fields},
+    level::store::KvExt,
     level::{Error, ReadAt, Revision, machine::Comparison},
     storage::{Durability, SnapshotSource},
     transport::Address,
@@ -98,7 +99,7 @@ impl NodeControl for LocalNode {
         let resources = self.resources.latest();
         pb::Measurements {
             status: Some(self.status()),
-            vote: self.node.vote().map(|vote| vote.0),
+            vote: self.node.group().vote().map(|vote| vote.0),
             writes: Some(latency_to_wire(&measured.writes)),
             reads: Some(latency_to_wire(&measured.reads)),
             commits: Some(latency_to_wire(&measured.commits)),
@@ -107,7 +108,7 @@ impl NodeControl for LocalNode {
             memory_bytes: resources.memory_bytes,
             disk_used_bytes: resources.disk_used_bytes,
             disk_free_bytes: resources.disk_free_bytes,
-            format: self.node.format(),
+            format: self.node.group().format(),
         }
     }
 
@@ -129,7 +130,7 @@ impl NodeControl for LocalNode {
             format: upgrade.format,
             format_max: upgrade.format_max,
             format_hold: upgrade.format_hold,
-            store_format: if upgrade.is_final() { None } else { self.node.store_format().await.ok() },
+            store_format: if upgrade.is_final() { None } else { self.node.group().store_format().await.ok() },
             blocking_members: upgrade.blocking_members.iter().map(|id| id.0).collect(),
             pending_features: upgrade.pending_features().into_iter().map(str::to_owned).collect(),
         }
@@ -206,7 +207,7 @@ impl NodeControl for LocalNode {
     }
 
     async fn name_reordered_fields(&self, comparison: &mut Comparison) {
-        name_reordered_fields(&self.node, comparison).await;
+        name_reordered_fields(self.node.group(), comparison).await;
     }
 
     async fn is_store_comparing(&self) -> Result<bool, Error> {
@@ -214,7 +215,7 @@ impl NodeControl for LocalNode {
     }
 
     fn other_groups(&self) -> u64 {
-        OtherGroups::of(&self.node).map_or(0, |others| others.count() as u64)
+        OtherGroups::of(self.node.group()).map_or(0, |others| others.count() as u64)
     }
 
     fn weaken(&self, duration: Duration) {
@@ -268,7 +269,7 @@ impl NodeControl for LocalNode {
     }
 
     async fn custom_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, Error> {
-        if self.node.machine_id().kind == coracle::storage::MachineKind::KeyValue {
+        if self.node.group().machine_id().kind == coracle::storage::MachineKind::KeyValue {
             return Ok(None);
         }
         match self.node.backup().await {
@@ -310,12 +311,12 @@ impl LocalNode {
     async fn add_member(&self, address: &Address, learner: bool) -> OperatorResult<NodeId> {
         self.check_leader_known()?;
         let role = if learner { JoinRole::Learner } else { JoinRole::Voter };
-        self.node.join(address, role).await.map_err(|error| self.not_joined(error))
+        self.node.join(address, role).await.map_err(|error| self.not_changed(error))
     }
 
     async fn remove_member(&self, id: NodeId) -> OperatorResult<()> {
         self.check_leader_known()?;
-        if let Some(groups) = OtherGroups::of(&self.node).and_then(|others| others.unserved_with(id)) {
+        if let Some(groups) = OtherGroups::of(self.node.group()).and_then(|others| others.unserved_with(id)) {
             let why = format!(
                 "node {id} is also a member of {groups}, which would keep it; remove it there first, with Node::leave in the application"
             );
@@ -331,20 +332,20 @@ impl LocalNode {
                 let _ = self.node.wait_until_removed(id, REMOVAL_WAIT).await;
                 Ok(())
             }
-            Err(RequestError::Rejected(RejectReason::Membership { .. } | RejectReason::ChangeInProgress))
-                if self.node.raft_status().membership.node(id).is_none() =>
+            Err(MembershipError::Rejected(RejectReason::Membership { .. }) | MembershipError::ChangeInProgress)
+                if self.node.group().raft_status().membership.node(id).is_none() =>
             {
                 // The key-value store may still be following an earlier removal.
                 let is_retiring = self.node.status().members.iter().any(|member| member.id == id);
                 if is_retiring { Ok(()) } else { Err(not_member(id)) }
             }
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.not_changed(error)),
         }
     }
 
     /// Returns whether the other voters all have yet to vote in the key-value store beside a typed state machine.
     fn is_only_voter_in_store(&self, id: NodeId) -> bool {
-        let main = self.node.raft_status();
+        let main = self.node.group().raft_status();
         let votes_in_main = |other: NodeId| main.membership.node(other).is_some_and(|it| it.role == MemberRole::Voter);
         let mut others = self.node.status().members;
         others.retain(|other| other.id != id && votes_in_main(other.id));
@@ -366,25 +367,25 @@ impl LocalNode {
     /// Fails if no leader is known. The client then tries other nodes, which is faster than waiting for an election
     /// that this node may be cut off from.
     fn check_leader_known(&self) -> OperatorResult<()> {
-        self.node.raft_status().leader.map(drop).ok_or_else(|| self.not_leader())
+        self.node.group().raft_status().leader.map(drop).ok_or_else(|| self.not_leader())
     }
 
     fn not_leader(&self) -> ClusterError {
-        Error::NotLeader { leader: self.node.leader_client_address() }.into()
+        Error::NotLeader { leader: self.node.group().leader_client_address() }.into()
     }
 
     fn no_space(&self) -> Error {
-        Error::NoSpace(self.node.no_space().unwrap_or_else(|| "no disk space left for the log".to_owned()))
+        Error::NoSpace(self.node.group().no_space().unwrap_or_else(|| "no disk space left for the log".to_owned()))
     }
 
-    fn not_joined(&self, error: JoinError) -> ClusterError {
+    fn not_changed(&self, error: MembershipError) -> ClusterError {
         let text = error.to_string();
         match error {
-            JoinError::NotLeader { client_address, .. } => Error::NotLeader { leader: client_address }.into(),
-            JoinError::Unreachable { .. } => refused(RefusalKind::Unreachable, text),
-            JoinError::Refused { .. } => refused(RefusalKind::Refused, text),
-            JoinError::ChangeInProgress => refused(RefusalKind::ChangeInProgress, text),
-            JoinError::Rejected(reason) => self.failed(&RequestError::Rejected(reason)),
+            MembershipError::NotLeader { client_address, .. } => Error::NotLeader { leader: client_address }.into(),
+            MembershipError::Unreachable { .. } => refused(RefusalKind::Unreachable, text),
+            MembershipError::Refused { .. } => refused(RefusalKind::Refused, text),
+            MembershipError::ChangeInProgress => refused(RefusalKind::ChangeInProgress, text),
+            MembershipError::Rejected(reason) => self.failed(&RequestError::Rejected(reason)),
             _ => Error::Unknown(text).into(),
         }
     }

@@ -77,12 +77,12 @@ impl LocalNode {
 
     pub(super) fn answer_notes(&self, notes: Notes) -> LeaderNotes {
         self.learn(notes);
-        let commit_index = self.node.raft_status().commit_index.0;
+        let commit_index = self.node.group().raft_status().commit_index.0;
         LeaderNotes { notes: self.monitor.notes.borrow().clone(), commit_index }
     }
 
     pub(super) fn learn(&self, other: Notes) {
-        let status = self.node.raft_status();
+        let status = self.node.group().raft_status();
         self.monitor.notes.send_if_modified(|notes| {
             let before = notes.clone();
             notes.merge(other, |id| status.membership.node(NodeId(id)).is_some());

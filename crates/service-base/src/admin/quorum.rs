@@ -14,20 +14,21 @@ pub(super) async fn follow(node: &Node, status: &watch::Sender<LeaderStatus>) {
     let mut observer = node.observe(Detail::Changes);
     let mut had_leader = false;
     loop {
-        let round_trip = |voter| Some(node.recent_ping(voter)?.round_trip);
-        let round_trip = node.raft_status().membership.voters().filter_map(round_trip).max().unwrap_or_default();
-        let limit = leaderless_max(node.election_timeout_max(), round_trip, node.write_time());
+        let round_trip = |voter| Some(node.group().recent_ping(voter)?.round_trip);
+        let round_trip =
+            node.group().raft_status().membership.voters().filter_map(round_trip).max().unwrap_or_default();
+        let limit = leaderless_max(node.group().election_timeout_max(), round_trip, node.group().write_time());
         if timeout(limit, wait_until(node, &mut observer, true)).await.is_err() {
             status.send_replace(LeaderStatus::Lost);
             let is_reported = had_leader && node.status().role() != Some(NodeRole::Removed);
             if is_reported {
                 tracing::warn!("lost the quorum: no leader for {limit:.1?}; rejecting writes until one is elected");
-                node.publish_event(NodeEvent::QuorumLost);
+                node.group().publish_event(NodeEvent::QuorumLost);
             }
             wait_until(node, &mut observer, true).await;
             if is_reported {
                 tracing::info!("regained the quorum");
-                node.publish_event(NodeEvent::QuorumRestored);
+                node.group().publish_event(NodeEvent::QuorumRestored);
             }
         }
         had_leader = true;
@@ -43,7 +44,7 @@ fn leaderless_max(election_timeout: Duration, round_trip: Duration, write_time: 
 }
 
 async fn wait_until(node: &Node, observer: &mut Observer, has_leader: bool) {
-    while node.raft_status().leader.is_some() != has_leader {
+    while node.group().raft_status().leader.is_some() != has_leader {
         if observer.next().await.is_none() {
             // The node has stopped.
             pending::<()>().await;

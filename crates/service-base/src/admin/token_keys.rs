@@ -63,7 +63,7 @@ impl LocalNode {
             () = self.collect_notes() => {}
         }
         let key = find(&notes.borrow())?;
-        self.node.raft_status().membership.node(NodeId(key.member)).map(|_| key.public)
+        self.node.group().raft_status().membership.node(NodeId(key.member)).map(|_| key.public)
     }
 
     /// Collects the notes from all reachable members. Concurrent callers share a round, because any client can trigger
@@ -75,7 +75,7 @@ impl LocalNode {
             return;
         }
         let started = Instant::now();
-        let status = self.node.raft_status();
+        let status = self.node.group().raft_status();
         let others = status.membership.nodes.iter().filter(|member| member.id != status.id);
         join_all(others.map(|member| self.learn_from(member.id))).await;
         *last_round = Some(started);
@@ -83,7 +83,8 @@ impl LocalNode {
 
     /// Returns whether a member is running version 0.1.2. Only its own answer proves that.
     pub(crate) async fn has_old_member(&self) -> bool {
-        let members = self.node.raft_status().membership.nodes.iter().map(|member| member.id).collect::<Vec<_>>();
+        let members =
+            self.node.group().raft_status().membership.nodes.iter().map(|member| member.id).collect::<Vec<_>>();
         let described = join_all(members.into_iter().map(|member| self.describe_member(member))).await;
         // A member that serves no clients answers with an empty description.
         described.into_iter().flatten().any(|member| member.appointed.is_none() && member.applied_index > 0)
@@ -91,7 +92,7 @@ impl LocalNode {
 
     /// Returns whether every member has published a key, which version 0.1.2 does not.
     pub(crate) fn all_members_sign_tokens(&self) -> bool {
-        let status = self.node.raft_status();
+        let status = self.node.group().raft_status();
         let notes = self.monitor.notes.borrow();
         status.membership.nodes.iter().all(|member| notes.token_keys.iter().any(|key| key.member == member.id.0))
     }

@@ -9,6 +9,7 @@ use aws_lc_rs::{aead, hkdf};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use coracle::{
     client::Credentials,
+    level::store::KvExt,
     level::{Condition, Expiry, HandleOptions, ReadAt, Result, Step, StepResult, Transaction, internal::retry},
 };
 use tokio::time::sleep;

@@ -26,7 +26,7 @@ use coracle::{
     level::{
         Error, ReadAt, Result,
         auth::{UserTable, Users},
-        store::Kv,
+        store::{Kv, KvExt},
     },
     storage::SnapshotSource,
 };
@@ -143,7 +143,7 @@ impl AccessControl {
         let mut login = self.authenticate(peer, credentials).await;
         // This node may not have applied the new user yet.
         let names_user = credentials.is_some() || peer.certified_user().is_ok();
-        let has_leader = || self.node.as_ref().is_some_and(|node| node.raft_status().leader.is_some());
+        let has_leader = || self.node.as_ref().is_some_and(|node| node.group().raft_status().leader.is_some());
         let is_unchecked = credentials.is_some() && matches!(login, Ok(Login::Anyone)) && has_leader();
         if is_unchecked || names_user && matches!(login, Err(Error::Unauthenticated(_))) {
             self.refresh(REFRESH_TIMEOUT).await;

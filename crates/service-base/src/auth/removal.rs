@@ -64,7 +64,7 @@ fn is_removed(node: &Node) -> bool {
 fn has_rejoined(node: &Node) -> bool {
     let has_caught_up = |group: &Node| {
         !is_removed(group) && {
-            let status = group.raft_status();
+            let status = group.group().raft_status();
             status.applied_index >= status.membership_index
         }
     };

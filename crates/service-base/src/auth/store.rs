@@ -118,7 +118,8 @@ fn record<T>(audit: Option<&Audit>, request: &str, result: &Result<T>) {
     }
 }
 
-impl store::Backend for CheckedKv {
+#[tonic::async_trait]
+impl store::Kv for CheckedKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         let kind = kind(&call);
         let result = async {

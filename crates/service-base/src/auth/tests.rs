@@ -4,11 +4,10 @@ use std::future::{pending, poll_fn};
 
 use bytes::Bytes;
 use coracle::level::{
-    KeyRange, MemoryKv, Revision, Step, Value, Versioned,
+    KeyRange, MemoryKv, Step,
     auth::{UserChange, UserCommand, UserRole},
-    handle::Committed,
     procedure::{CollectionHead, LocalReplica, claim_row, elements_prefix},
-    store::{Answer, Call, IdempotencyKey, KvPipeline, Pipeline, ScanPage, ScanSpec, SessionId, WatchSpec},
+    store::{Answer, Call, KvPipeline, Pipeline, WatchSpec},
     wire::{Op, Txn},
 };
 use futures_util::{FutureExt, StreamExt};
@@ -149,7 +148,8 @@ struct Overtaken {
     write: Vec<Step>,
 }
 
-impl coracle::level::store::Backend for Overtaken {
+#[tonic::async_trait]
+impl coracle::level::store::Kv for Overtaken {
     async fn call(&self, call: Call) -> Result<Answer> {
         self.kv.call(Call::write(self.write.clone(), None)).await.unwrap();
         self.kv.call(call).await
@@ -291,35 +291,7 @@ struct Leaderless(MemoryKv);
 
 #[tonic::async_trait]
 impl Kv for Leaderless {
-    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        pending().await
-    }
-
-    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        pending().await
-    }
-
-    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Versioned<ScanPage>> {
-        pending().await
-    }
-
-    async fn commit(&self, _: Txn, _: Option<IdempotencyKey>) -> Result<Committed> {
-        pending().await
-    }
-
-    async fn snapshot(&self, _: Duration) -> Result<Revision> {
-        pending().await
-    }
-
-    async fn release(&self, _: Revision) -> Result<()> {
-        pending().await
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        pending().await
-    }
-
-    async fn close_session(&self, _: SessionId) -> Result<()> {
+    async fn call(&self, _: Call) -> Result<Answer> {
         pending().await
     }
 

@@ -7,7 +7,7 @@ use coracle::level::{
     KeyRange, ReadAt, Result,
     auth::{User, UserRole},
     procedure::{RESERVED, SPACES, is_client_key},
-    store::{Kv, ScanSpec},
+    store::{Kv, KvExt, ScanSpec},
 };
 use serde_json::{Value as Json, json};
 

@@ -7,7 +7,7 @@ use coracle::level::{
     Error, KeyRange, ReadAt, Result, Revision,
     history::{RangePage, RangeQuery, Record},
     procedure::is_client_key,
-    store::{Kv, ReadRequest, ScanSpec},
+    store::{Kv, KvExt, ReadRequest, ScanSpec},
 };
 #[cfg(feature = "redis")]
 use coracle_redis::copy::Row;

@@ -8,7 +8,7 @@ use coracle::{
     level::{
         Level, MemoryKv, Step,
         auth::{UserChange, UserCommand, UserRole},
-        store::{Call, Kv},
+        store::{Call, Kv, KvExt},
         wire::{Op, Txn},
     },
 };

@@ -60,7 +60,7 @@ struct Members {
 #[tonic::async_trait]
 impl Cluster for Members {
     fn identity(&self) -> Identity {
-        let status = self.local.node.raft_status();
+        let status = self.local.node.group().raft_status();
         Identity {
             cluster: self.cluster,
             member: status.id.0,
@@ -74,7 +74,7 @@ impl Cluster for Members {
     }
 
     fn has_withdrawn(&self) -> bool {
-        self.local.node.withdrawal().is_some()
+        self.local.node.group().withdrawal().is_some()
     }
 
     fn stall(&self) -> Option<String> {

@@ -174,7 +174,7 @@ mod tests {
         client::{Client, ClientOptions, ClusterError, Credentials, pb},
         level::{
             Level, MemoryKv, Prefix,
-            store::Kv,
+            store::KvExt,
             wire::{Op, Txn},
         },
     };
@@ -265,7 +265,7 @@ mod tests {
         for (path, expected) in [
             ("/grpc.health.v1.Health/Check", Right::Anyone),
             ("/coracle.v1.KeyValueStore/Put", Right::User),
-            ("/coracle.v1.Kv/Commit", Right::User),
+            ("/coracle.v1.KeyValueStore/Transact", Right::User),
             ("/coracle.v1.New/Call", Right::User),
             ("/coracle.v1.Metadata/List", Right::User),
             ("/coracle.v1.Monitoring/Measure", Right::User),

@@ -21,11 +21,7 @@ use tonic::{
 };
 
 use super::{
-    ApiLimits,
-    pipeline::PipelineStream,
-    protocol::{answer_bytes_max, is_old_client},
-    watch::WatchStream,
-    watch_many::WatchManyStream,
+    ApiLimits, pipeline::PipelineStream, protocol::answer_bytes_max, watch::WatchStream, watch_many::WatchManyStream,
 };
 
 /// Default and maximum snapshot idle timeout.
@@ -58,7 +54,7 @@ impl KvService {
         request: R,
         headers: &HeaderMap,
     ) -> std::result::Result<R::Response, Status> {
-        let call = with_defaults(request.into_call().map_err(to_status)?, is_old_client(headers));
+        let call = with_defaults(request.into_call().map_err(to_status)?);
         let is_write = call.read_at().is_none();
         let response = self.kv.call(call).await.and_then(R::response).map_err(to_status)?;
         let len = response.encoded_len();
@@ -76,10 +72,10 @@ impl KvService {
     }
 }
 
-/// Fills in the page size and the snapshot timeout. For a version 0.1.0 client, a limit of 0 means an empty page.
-pub(super) fn with_defaults(mut call: Call, is_old_client: bool) -> Call {
+/// Fills in the page size and the snapshot timeout.
+pub(super) fn with_defaults(mut call: Call) -> Call {
     let (scan, hold) = match &mut call {
-        Call::Page { scan, .. } if !is_old_client => (Some(scan), None),
+        Call::Page { scan, .. } => (Some(scan), None),
         Call::Lookup { lookup: ReadRequest::Open { scan, hold }, .. } => (Some(scan), Some(hold)),
         Call::Snapshot { hold } => (None, Some(hold)),
         _ => (None, None),
@@ -134,7 +130,6 @@ macro_rules! implement {
         }
     };
 }
-pub(super) use implement;
 
 implement! {
     KeyValueStore {
@@ -181,17 +176,8 @@ implement! {
     type PipelineStream = BoxStream<pb::PipelineResponse>;
 
     async fn pipeline(&self, request: Request<Streaming<pb::PipelineRequest>>) -> RpcResult<Self::PipelineStream> {
-        let decode = |pb::PipelineCall { id, request }| {
-            let unknown =
-                || Error::Unsupported("missing or unknown call type; it may require a newer version".to_owned());
-            (id, request.ok_or_else(unknown).and_then(wire::request_from_wire))
-        };
-        let encode = |id, answer: Result<Answer>| {
-            let failed = |error| pipeline_reply::Response::Error(status::to_wire(&error));
-            pb::PipelineReply { id, response: Some(answer.and_then(wire::response_to_wire).unwrap_or_else(failed)) }
-        };
         let calls = request.map(|messages| messages.map_ok(|message| message.calls));
-        let replies = PipelineStream::open(self, calls, decode, encode)?;
+        let replies = PipelineStream::open(self, calls)?;
         Ok(Response::new(Box::pin(replies.map_ok(|replies| pb::PipelineResponse { replies }))))
     }
 }

@@ -1,4 +1,4 @@
-//! Tests `KeyValueStore` through its generated stub, and checks that it agrees with the deprecated services.
+//! Tests `KeyValueStore` through its generated stub.
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use coracle::{
     client::{
         CLUSTER_ID_HEADER, Client, ClientOptions, Credentials,
         pb::{
-            self, key_value_store_client::KeyValueStoreClient, kv_client::KvClient, pipeline_call, pipeline_reply,
-            put_request::Expiry, step::Step, step_result::StepResult, store_client::StoreClient,
+            self, key_value_store_client::KeyValueStoreClient, pipeline_call, pipeline_reply, put_request::Expiry,
+            step::Step, step_result::StepResult,
         },
     },
     level::MemoryKv,
@@ -120,30 +120,15 @@ async fn scans_snapshots_and_pins_keep_their_revision() {
     }
 }
 
-/// A client retries over the deprecated services when its next node runs an older version.
 #[tokio::test]
-async fn c22_write_retried_over_a_deprecated_service_applies_once() {
-    let (served, mut stub) = start().await;
+async fn c22_retried_write_applies_once() {
+    let (_served, mut stub) = start().await;
     let session = stub.open_session(pb::OpenSessionRequest {}).await.unwrap().into_inner().session;
-    for (sequence, blind) in [(1, true), (2, false)] {
+    for (sequence, blind) in [(1, true), (1, true), (2, false), (2, false)] {
         let idempotency_key = Some(pb::IdempotencyKey { session, sequence, floor: 0 });
         let results = stub.transact(pb::TransactRequest { idempotency_key, blind, ..increment("n") }).await.unwrap();
         assert_eq!(results.into_inner().results[0].step_result, Some(StepResult::Integer(sequence as i64)));
     }
-    let channel = Channel::from_shared(format!("http://{}", served.address)).unwrap().connect().await.unwrap();
-    let once = |sequence| Some(pb::Once { session, sequence, floor: 0 });
-    let op = pb::Op { op: Some(pb::op::Op::Increment(pb::Increment { key: "n".into(), by: 1 })) };
-    let committed = KvClient::new(channel.clone()).commit(pb::CommitRequest { ops: vec![op], once: once(1) }).await;
-    assert_eq!(committed.unwrap().into_inner().integers, [1]);
-    let update = increment("n").transaction.map(pb::update_request::Update::Transaction);
-    let mut store = StoreClient::new(channel);
-    let update = pb::UpdateRequest { once: once(2), update };
-    let updated = store.update(update.clone()).await.unwrap().into_inner();
-    let call = Some(pb::store_call::Call::Update(update));
-    let calls = stream::iter([pb::StoreExchangeRequest { calls: vec![pb::StoreCall { number: 1, call }] }]);
-    let mut answers = store.exchange(calls).await.unwrap().into_inner();
-    let answers = answers.message().await.unwrap().unwrap().answers;
-    assert_eq!(answers[0].answer, Some(pb::store_answer::Answer::Update(updated)));
     assert_eq!(value(&mut stub, get("n")).await.unwrap(), "2");
     stub.close_session(pb::CloseSessionRequest { session }).await.unwrap();
 }

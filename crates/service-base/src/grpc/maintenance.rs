@@ -183,7 +183,7 @@ mod tests {
             MemoryKv,
             auth::{UserChange, UserCommand, Users},
             machine::read_backup,
-            store::{self, Answer, Call, Kv},
+            store::{self, Answer, Call, Kv, KvExt},
             wire::{Op, Txn},
         },
     };
@@ -219,7 +219,8 @@ mod tests {
     /// A store that gets its first user just before a backup, so that clients without credentials lose access.
     struct Revoking(MemoryKv);
 
-    impl store::Backend for Revoking {
+    #[tonic::async_trait]
+    impl store::Kv for Revoking {
         async fn call(&self, call: Call) -> Result<Answer, Error> {
             Kv::call(&self.0, call).await
         }

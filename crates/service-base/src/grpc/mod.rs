@@ -18,7 +18,6 @@ mod unary;
 
 // Services.
 mod cluster;
-mod compat;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
 mod health;

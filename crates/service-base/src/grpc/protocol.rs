@@ -10,7 +10,7 @@ use std::{
 use coracle::{
     client::{
         ANSWER_BYTES_HEADER,
-        pb::{self, key_value_store_server},
+        pb::{self},
         status,
     },
     level::Error,
@@ -21,13 +21,10 @@ use hyper::service::Service;
 use prost::Message;
 use tonic::{
     Code, Status,
-    codegen::http::{
-        HeaderMap, HeaderName, Request, Response, StatusCode, Version,
-        header::{CONTENT_TYPE, USER_AGENT},
-    },
+    codegen::http::{HeaderMap, HeaderName, Request, Response, StatusCode, Version, header::CONTENT_TYPE},
 };
 
-use super::{routes::method_of, spool::RequestBody};
+use super::spool::RequestBody;
 
 // Parsed once rather than for each request.
 static ANSWER_BYTES: HeaderName = HeaderName::from_static(ANSWER_BYTES_HEADER);
@@ -36,18 +33,10 @@ pub(super) static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Response size limit for a client that does not send its own. Most gRPC libraries use this default.
 const ANSWER_BYTES_DEFAULT: usize = 4 << 20;
 
-/// Returns whether a request comes from the version 0.1.0 Rust client, or from another tonic client that does not ask
-/// for the current interface.
-pub(super) fn is_old_client(headers: &HeaderMap) -> bool {
-    let agent = headers.get(USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
-    agent.split(|byte| *byte == b' ').any(|part| part.starts_with(b"tonic/")) && !headers.contains_key(&ANSWER_BYTES)
-}
-
 /// Returns a request's response size limit: the client's limit, capped at the server's.
 pub(super) fn answer_bytes_max(headers: &HeaderMap, server_max: usize) -> usize {
     let own: Option<usize> = headers.get(&ANSWER_BYTES).and_then(|max| max.to_str().ok()?.parse().ok());
-    let default = || if is_old_client(headers) { server_max } else { ANSWER_BYTES_DEFAULT };
-    own.unwrap_or_else(default).min(server_max)
+    own.unwrap_or(ANSWER_BYTES_DEFAULT).min(server_max)
 }
 
 /// Adds error details to the status for a request that tonic could not read, with the matching gRPC code. The details
@@ -69,12 +58,12 @@ pub(super) fn connection_closes() -> Status {
     Status::with_details(Code::Unavailable, format!("{}: {TEXT}", error.code), error.encode_to_vec().into())
 }
 
-/// Rejects requests that are not gRPC, and converts response errors to the form that each client expects. Requests for
+/// Rejects requests that are not gRPC, and converts response errors to the standard form. Requests for
 /// etcd's API pass unchanged if the port serves it. `stream` is the memory for a stream, or the reason to refuse it.
 pub(super) fn respond<S, B>(
     service: &S,
     serves_etcd: bool,
-    mut request: Request<RequestBody>,
+    request: Request<RequestBody>,
     stream: Result<Option<Reservation>, Status>,
 ) -> impl Future<Output = Result<Response<ResponseBody<B>>, Infallible>> + Send + use<S, B>
 where
@@ -82,12 +71,7 @@ where
     S::Future: Send,
     B: Default,
 {
-    // No version 0.1.0 client calls this service, so tonic's user agent must not be mistaken for one here or later.
-    if method_of(key_value_store_server::SERVICE_NAME, request.uri().path()).is_some() {
-        request.headers_mut().remove(USER_AGENT);
-    }
     let is_etcd = serves_etcd && super::is_etcd_path(request.uri().path());
-    let is_old = (!is_etcd).then(|| is_old_client(request.headers()));
     let is_supported = is_etcd || request.version() == Version::HTTP_2 && is_grpc(request.headers());
     let (response, memory) = match stream {
         _ if !is_supported => (Err(empty(StatusCode::UNSUPPORTED_MEDIA_TYPE)), None),
@@ -100,8 +84,10 @@ where
             Ok(response) => response.await,
             Err(rejection) => Ok(rejection.map(|()| B::default())),
         };
-        convert_error(response.headers_mut(), is_old);
-        Ok(response.map(|inner| ResponseBody { inner, is_old, _memory: memory }))
+        if !is_etcd {
+            convert_error(response.headers_mut());
+        }
+        Ok(response.map(|inner| ResponseBody { inner, is_etcd, _memory: memory }))
     }
 }
 
@@ -120,15 +106,17 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Converts the error in a response's headers or trailers, if there is one.
-fn convert_error(headers: &mut HeaderMap, is_old: Option<bool>) {
-    let Some(is_old) = is_old.filter(|_| headers.get(&STATUS).is_some_and(|code| code != "0")) else { return };
+fn convert_error(headers: &mut HeaderMap) {
+    if headers.get(&STATUS).is_none_or(|code| code == "0") {
+        return;
+    }
     let Some(mut status) = Status::from_header_map(headers) else { return };
     // Only tonic uses this code without details, for a request that is too large.
     let is_too_large = status.code() == Code::OutOfRange && status.details().is_empty();
     if is_too_large {
         status = explain(status);
     }
-    let standard = if is_old { None } else { status::to_standard(&status) };
+    let standard = status::to_standard(&status);
     if is_too_large || standard.is_some() {
         // Cannot fail: this only encodes a status code, a message and bytes.
         let _ = standard.unwrap_or(status).add_header(headers);
@@ -138,8 +126,8 @@ fn convert_error(headers: &mut HeaderMap, is_old: Option<bool>) {
 /// A response body whose trailers may contain an error.
 pub(super) struct ResponseBody<B> {
     inner: B,
-    /// `None` for an etcd client, whose errors are not converted.
-    is_old: Option<bool>,
+    /// An etcd client's errors are not converted.
+    is_etcd: bool,
     _memory: Option<Reservation>,
 }
 
@@ -148,10 +136,10 @@ impl<B: Body + Unpin> Body for ResponseBody<B> {
     type Error = B::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
-        let is_old = self.is_old;
+        let is_etcd = self.is_etcd;
         Pin::new(&mut self.inner).poll_frame(cx).map_ok(|mut frame| {
-            if let Some(trailers) = frame.trailers_mut() {
-                convert_error(trailers, is_old);
+            if let Some(trailers) = frame.trailers_mut().filter(|_| !is_etcd) {
+                convert_error(trailers);
             }
             frame
         })
@@ -178,10 +166,8 @@ mod tests {
     fn answers_have_the_size_that_the_client_accepts() {
         const MAX: usize = 8 << 20;
         let of = |pairs: &[(&'static str, &'static str)]| answer_bytes_max(&headers(pairs), MAX);
-        assert_eq!(of(&[("user-agent", "grpc-go/1.70.0")]), ANSWER_BYTES_DEFAULT);
-        assert_eq!(of(&[("user-agent", "tonic/0.14.9")]), MAX);
-        assert_eq!(of(&[("user-agent", "mine tonic/0.14.9")]), MAX);
-        assert_eq!(of(&[("user-agent", "tonic/0.14.9"), (ANSWER_BYTES_HEADER, "1000")]), 1000);
+        assert_eq!(of(&[("user-agent", "tonic/0.14.9")]), ANSWER_BYTES_DEFAULT);
+        assert_eq!(of(&[(ANSWER_BYTES_HEADER, "1000")]), 1000);
         assert_eq!(of(&[(ANSWER_BYTES_HEADER, "99999999")]), MAX);
         assert_eq!(of(&[(ANSWER_BYTES_HEADER, "many")]), ANSWER_BYTES_DEFAULT);
         assert_eq!(answer_bytes_max(&headers(&[]), 1000), 1000);

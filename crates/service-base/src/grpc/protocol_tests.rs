@@ -11,7 +11,7 @@ use coracle::{
     BootstrapControl,
     client::{
         ANSWER_BYTES_HEADER, CLUSTER_ID_HEADER,
-        pb::{self, answer::Answer},
+        pb::{self, pipeline_reply::Response as Answer},
     },
     level::MemoryKv,
 };
@@ -29,14 +29,15 @@ use super::{
     test_client::{
         DATA, END, END_HEADERS, FrameStream, GOAWAY, HEADERS, PlainClient, PlainStream, RESET, call_headers, frame,
     },
+    test_client::{blind, blind_put},
     tests::{Served, start_with},
 };
 use crate::listener::PortSecurity;
 
-const COMMIT: &str = "/coracle.v1.Kv/Commit";
-const GET_MANY: &str = "/coracle.v1.Kv/GetMany";
-const PAGE: &str = "/coracle.v1.Kv/Page";
-const EXCHANGE: &str = "/coracle.v1.Kv/Exchange";
+const TRANSACT: &str = "/coracle.v1.KeyValueStore/Transact";
+const GET_MANY: &str = "/coracle.v1.KeyValueStore/GetMany";
+const SCAN: &str = "/coracle.v1.KeyValueStore/Scan";
+const PIPELINE: &str = "/coracle.v1.KeyValueStore/Pipeline";
 const JOIN: &str = "/coracle.v1.Cluster/Join";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
@@ -49,25 +50,21 @@ async fn start(limits: ApiLimits) -> (Served, PlainClient) {
     (served, client)
 }
 
-fn commit(op: pb::op::Op) -> pb::CommitRequest {
-    pb::CommitRequest { ops: vec![pb::Op { op: Some(op) }], once: None }
-}
-
-fn put(key: &str, len: usize) -> pb::CommitRequest {
-    commit(pb::op::Op::Put(pb::Put { key: Bytes::copy_from_slice(key.as_bytes()), value: vec![b'v'; len].into() }))
+fn put(key: &str, len: usize) -> pb::TransactRequest {
+    blind_put(key.to_owned(), vec![b'v'; len])
 }
 
 fn get(keys: &[&str]) -> pb::GetManyRequest {
     pb::GetManyRequest { at: None, keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect() }
 }
 
-fn exchange(number: u64, call: pb::call::Call) -> pb::ExchangeRequest {
-    pb::ExchangeRequest { calls: vec![pb::Call { number, call: Some(call) }] }
+fn exchange(number: u64, call: pb::pipeline_call::Request) -> pb::PipelineRequest {
+    pb::PipelineRequest { calls: vec![pb::PipelineCall { id: number, request: Some(call) }] }
 }
 
 async fn next_answer(stream: &mut PlainStream) -> Answer {
-    let response = stream.next::<pb::ExchangeResponse>().await.unwrap().unwrap();
-    let [pb::Answer { answer: Some(answer), .. }] = &response.answers[..] else { panic!("{response:?}") };
+    let response = stream.next::<pb::PipelineResponse>().await.unwrap().unwrap();
+    let [pb::PipelineReply { response: Some(answer), .. }] = &response.replies[..] else { panic!("{response:?}") };
     answer.clone()
 }
 
@@ -101,27 +98,24 @@ pub(super) fn error_in(status: &Status) -> pb::Error {
 }
 
 #[tokio::test]
-async fn error_details_have_the_form_that_each_client_reads() {
+async fn error_details_have_the_standard_form() {
     let (_served, client) = start(ApiLimits { calls_max: 0, ..ApiLimits::default() }).await;
-    client.call::<pb::CommitResponse>(COMMIT, &[], &put("k", 1)).await.unwrap();
-    let increment = commit(pb::op::Op::Increment(pb::Increment { key: Bytes::from_static(b"k"), by: 1 }));
+    client.call::<pb::TransactResponse>(TRANSACT, &[], &put("k", 1)).await.unwrap();
+    let increment = blind(pb::step::Step::Increment(pb::Increment { key: Bytes::from_static(b"k"), by: 1 }));
     let failed = async |metadata: &[(&str, &str)]| {
-        client.call::<pb::CommitResponse>(COMMIT, metadata, &increment).await.unwrap_err()
+        client.call::<pb::TransactResponse>(TRANSACT, metadata, &increment).await.unwrap_err()
     };
     let status = failed(&[]).await;
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::FailedPrecondition, "LEVEL_NOT_AN_INTEGER"));
-    // The version 0.1.0 Rust client reads only the error itself.
     let status = failed(&[("user-agent", "tonic/0.14.9")]).await;
-    assert_eq!(pb::Error::decode(status.details()).unwrap().code, "LEVEL_NOT_AN_INTEGER");
-    let status = failed(&[("user-agent", "tonic/0.14.9"), (ANSWER_BYTES_HEADER, "8388608")]).await;
     assert_eq!(error_in(&status).code, "LEVEL_NOT_AN_INTEGER");
     // A rejection from another service, and a stream's final status.
     let leave = pb::LeaveRequest { node_id: 3 };
     let status = client.call::<pb::LeaveResponse>("/coracle.v1.Cluster/Leave", &[], &leave).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::NotFound, "CLUSTER_NOT_A_MEMBER"));
-    let mut stream = client.open(EXCHANGE, &[]);
-    stream.send(&exchange(1, pb::call::Call::GetMany(get(&["k"]))));
-    let status = stream.next::<pb::ExchangeResponse>().await.unwrap_err();
+    let mut stream = client.open(PIPELINE, &[]);
+    stream.send(&exchange(1, pb::pipeline_call::Request::GetMany(get(&["k"]))));
+    let status = stream.next::<pb::PipelineResponse>().await.unwrap_err();
     assert_eq!(error_in(&status).code, "LEVEL_LIMIT_EXCEEDED");
 }
 
@@ -157,7 +151,7 @@ async fn late_messages_for_ended_streams_do_not_close_the_connection() {
     let undecodable = [0, 0, 0, 0, 1, 0xff];
     let mut late = Vec::new();
     for stream in (1..60).step_by(2) {
-        let call = [frame(HEADERS, END_HEADERS, stream, &call_headers(EXCHANGE)), frame(DATA, 0, stream, &undecodable)];
+        let call = [frame(HEADERS, END_HEADERS, stream, &call_headers(PIPELINE)), frame(DATA, 0, stream, &undecodable)];
         connection.send(&[late, call.concat()].concat()).await;
         loop {
             let received = connection.next().await.expect("the connection stays open");
@@ -185,7 +179,7 @@ async fn reset_flood_closes_its_connection() {
         reasons.extend((received.kind == GOAWAY).then(|| received.payload[4..8].to_vec()));
     }
     assert_eq!(reasons, [ENHANCE_YOUR_CALM.to_be_bytes()]);
-    client.call::<pb::CommitResponse>(COMMIT, &[], &put("k", 1)).await.unwrap();
+    client.call::<pb::TransactResponse>(TRANSACT, &[], &put("k", 1)).await.unwrap();
 }
 
 #[tokio::test]
@@ -215,7 +209,7 @@ async fn health(client: &PlainClient, service: &str) -> Result<ServingStatus, St
 #[tokio::test]
 async fn node_reports_its_health_to_standard_tools() {
     let (_served, client) = start(ApiLimits::default()).await;
-    for service in ["", "live", "ready", "leader", "coracle.v1.KeyValueStore", "coracle.v1.Kv", "coracle.v1.Cluster"] {
+    for service in ["", "live", "ready", "leader", "coracle.v1.KeyValueStore", "coracle.v1.Cluster"] {
         assert_eq!(health(&client, service).await.unwrap(), ServingStatus::Serving, "{service}");
     }
     assert_eq!(health(&client, "other").await.unwrap_err().code(), Code::NotFound);
@@ -272,15 +266,13 @@ async fn services_are_listed_and_described_by_reflection() {
         };
         let names: Vec<_> = list.service.iter().map(|service| &service.name[..]).collect();
         assert!(
-            ["coracle.v1.KeyValueStore", "coracle.v1.Kv", "grpc.health.v1.Health"]
-                .iter()
-                .all(|name| names.contains(name)),
+            ["coracle.v1.KeyValueStore", "grpc.health.v1.Health"].iter().all(|name| names.contains(name)),
             "{names:?}"
         );
-        let symbol = MessageRequest::FileContainingSymbol("coracle.v1.Store.Watch".to_owned());
+        let symbol = MessageRequest::FileContainingSymbol("coracle.v1.KeyValueStore.Watch".to_owned());
         let MessageResponse::FileDescriptorResponse(files) = ask(symbol).await else { panic!("expected a file") };
         let file = String::from_utf8_lossy(&files.file_descriptor_proto[0]).into_owned();
-        assert!(file.contains("coracle/v1/store.proto") && file.contains("WatchRequest"), "{file}");
+        assert!(file.contains("coracle/v1/kv.proto") && file.contains("WatchRequest"), "{file}");
     }
 }
 
@@ -289,20 +281,20 @@ async fn answers_fit_into_the_default_limit_of_other_clients() {
     let (_served, mut client) = start(ApiLimits::default()).await;
     let keys = ["a", "b", "c", "d"];
     for key in keys {
-        client.call::<pb::CommitResponse>(COMMIT, &[], &put(key, 1 << 20)).await.unwrap();
+        client.call::<pb::TransactResponse>(TRANSACT, &[], &put(key, 1 << 20)).await.unwrap();
     }
     // The values total exactly 4 MiB, so the whole response is larger.
     let status = client.call::<pb::GetManyResponse>(GET_MANY, &[], &get(&keys)).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::ResourceExhausted, "LEVEL_LIMIT_EXCEEDED"));
     // On a stream, the other calls are not affected.
-    let mut stream = client.open(EXCHANGE, &[]);
-    stream.send(&exchange(1, pb::call::Call::GetMany(get(&keys))));
+    let mut stream = client.open(PIPELINE, &[]);
+    stream.send(&exchange(1, pb::pipeline_call::Request::GetMany(get(&keys))));
     assert!(matches!(next_answer(&mut stream).await, Answer::Error(error) if error.code == "LEVEL_LIMIT_EXCEEDED"));
-    stream.send(&exchange(2, pb::call::Call::GetMany(get(&keys[1..]))));
+    stream.send(&exchange(2, pb::pipeline_call::Request::GetMany(get(&keys[1..]))));
     assert!(matches!(next_answer(&mut stream).await, Answer::GetMany(read) if read.values.len() == 3));
     // A write has taken effect, even if its answer does not fit.
-    let mut stream = client.open(EXCHANGE, &[(ANSWER_BYTES_HEADER, "30")]);
-    stream.send(&exchange(1, pb::call::Call::Commit(put("e", 1))));
+    let mut stream = client.open(PIPELINE, &[(ANSWER_BYTES_HEADER, "30")]);
+    stream.send(&exchange(1, pb::pipeline_call::Request::Transact(put("e", 1))));
     assert!(matches!(next_answer(&mut stream).await, Answer::Error(error) if error.code == "LEVEL_OUTCOME_UNKNOWN"));
     client.answer_bytes_max = 8 << 20;
     let metadata = [(ANSWER_BYTES_HEADER, "8388608")];
@@ -313,10 +305,10 @@ async fn answers_fit_into_the_default_limit_of_other_clients() {
 #[tokio::test]
 async fn many_streams_share_a_connection() {
     let (_served, client) = start(ApiLimits::default()).await;
-    let mut streams: Vec<_> = (0..200).map(|_| client.open(EXCHANGE, &[])).collect();
+    let mut streams: Vec<_> = (0..200).map(|_| client.open(PIPELINE, &[])).collect();
     for stream in &mut streams {
-        stream.send(&exchange(1, pb::call::Call::Commit(put("k", 1))));
-        assert!(matches!(next_answer(stream).await, Answer::Commit(_)));
+        stream.send(&exchange(1, pb::pipeline_call::Request::Transact(put("k", 1))));
+        assert!(matches!(next_answer(stream).await, Answer::Transact(_)));
     }
 }
 
@@ -325,10 +317,10 @@ async fn codes_are_those_of_the_table_of_grpc() {
     let (_served, client) = start(ApiLimits { message_bytes_max: 1000, ..ApiLimits::default() }).await;
     for malformed in ["", "7z"] {
         let metadata = [(CLUSTER_ID_HEADER, malformed)];
-        let status = client.call::<pb::CommitResponse>(COMMIT, &metadata, &put("k", 1)).await.unwrap_err();
+        let status = client.call::<pb::TransactResponse>(TRANSACT, &metadata, &put("k", 1)).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
     }
-    let status = client.call::<pb::CommitResponse>(COMMIT, &[], &put("k", 2000)).await.unwrap_err();
+    let status = client.call::<pb::TransactResponse>(TRANSACT, &[], &put("k", 2000)).await.unwrap_err();
     assert_eq!((status.code(), &error_in(&status).code[..]), (Code::ResourceExhausted, "LEVEL_PROTOCOL"));
     // A different code path reads this request.
     let join = pb::JoinRequest { address: "x".repeat(2000), ..pb::JoinRequest::default() };
@@ -344,7 +336,7 @@ async fn only_the_client_limits_the_duration_of_a_call() {
     let limits = ApiLimits { request_time_max, ..ApiLimits::default() };
     let served = start_with(gated.clone(), limits).await;
     let client = PlainClient::connect(&served.address).await;
-    let mut patient = client.open(COMMIT, &[]);
+    let mut patient = client.open(TRANSACT, &[]);
     patient.send(&put("k", 2000));
     patient.finish();
     gated.wait_for_in_flight(1).await;
@@ -352,22 +344,22 @@ async fn only_the_client_limits_the_duration_of_a_call() {
     let join = pb::JoinRequest { address: "/memory/404".to_owned(), ..pb::JoinRequest::default() };
     for _ in 0..4 {
         let metadata = [("grpc-timeout", "50m")];
-        let status = client.call::<pb::CommitResponse>(COMMIT, &metadata, &put("k", 2000)).await.unwrap_err();
+        let status = client.call::<pb::TransactResponse>(TRANSACT, &metadata, &put("k", 2000)).await.unwrap_err();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
         let status = client.call::<pb::JoinResponse>(JOIN, &metadata, &join).await.unwrap_err();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     }
     served.wait_for_bytes(|bytes| bytes <= reserved).await;
     gated.allow(1);
-    assert!(patient.next::<pb::CommitResponse>().await.unwrap().is_some());
+    assert!(patient.next::<pb::TransactResponse>().await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn request_that_does_not_arrive_in_time_is_rejected_without_effect() {
     let (_served, client) = start(ApiLimits { request_time_max: SHORT, ..ApiLimits::default() }).await;
-    for path in [COMMIT, JOIN] {
+    for path in [TRANSACT, JOIN] {
         // The client never half-closes the stream.
-        let status = client.open(path, &[]).next::<pb::CommitResponse>().await.unwrap_err();
+        let status = client.open(path, &[]).next::<pb::TransactResponse>().await.unwrap_err();
         assert_eq!((status.code(), &error_in(&status).code[..]), (Code::Unavailable, "LEVEL_UNAVAILABLE"));
     }
 }
@@ -389,20 +381,16 @@ async fn idle_connection_ends_with_goaway() {
 async fn requests_have_working_defaults() {
     let (_served, client) = start(ApiLimits::default()).await;
     for key in ["a", "b", "c"] {
-        client.call::<pb::CommitResponse>(COMMIT, &[], &put(key, 1)).await.unwrap();
+        client.call::<pb::TransactResponse>(TRANSACT, &[], &put(key, 1)).await.unwrap();
     }
-    let page = client.call::<pb::PageResponse>(PAGE, &[], &pb::PageRequest::default()).await.unwrap();
+    let page = client.call::<pb::ScanResponse>(SCAN, &[], &pb::ScanRequest::default()).await.unwrap();
     assert_eq!((page.entries.len(), page.more), (3, false));
-    // In version 0.1.0, an empty page reports whether any entries exist.
-    let old = [("user-agent", "tonic/0.14.9")];
-    let page = client.call::<pb::PageResponse>(PAGE, &old, &pb::PageRequest::default()).await.unwrap();
-    assert_eq!((page.entries.len(), page.more), (0, true));
-    let mut stream = client.open(EXCHANGE, &[]);
-    stream.send(&exchange(1, pb::call::Call::Page(pb::PageRequest::default())));
-    assert!(matches!(next_answer(&mut stream).await, Answer::Page(page) if page.entries.len() == 3));
-    let snapshot = "/coracle.v1.Kv/Snapshot";
+    let mut stream = client.open(PIPELINE, &[]);
+    stream.send(&exchange(1, pb::pipeline_call::Request::Scan(pb::ScanRequest::default())));
+    assert!(matches!(next_answer(&mut stream).await, Answer::Scan(page) if page.entries.len() == 3));
+    let snapshot = "/coracle.v1.KeyValueStore/OpenSnapshot";
     let snapshot = client.call::<pb::SnapshotResponse>(snapshot, &[], &pb::SnapshotRequest::default()).await.unwrap();
-    client.call::<pb::CommitResponse>(COMMIT, &[], &put("d", 1)).await.unwrap();
+    client.call::<pb::TransactResponse>(TRANSACT, &[], &put("d", 1)).await.unwrap();
     let read = |consistency: pb::Consistency| {
         let at = pb::ReadAt { consistency: consistency.into(), revision: snapshot.revision, max_age_ms: 0 };
         pb::GetManyRequest { at: Some(at), ..get(&["a", "d"]) }

@@ -8,7 +8,6 @@ use coracle::client::pb::{
     diagnostics_server::{self, DiagnosticsServer},
     inspection_server::{self, InspectionServer},
     key_value_store_server::{self, KeyValueStoreServer},
-    kv_server::{self, KvServer},
     maintenance_server::{self, MaintenanceServer},
     metadata_server::{self, MetadataServer},
     monitoring_server::{self, MonitoringServer},
@@ -16,7 +15,6 @@ use coracle::client::pb::{
     scope_server::{self, ScopeServer},
     space_server::{self, SpaceServer},
     stale_backup_server::{self, StaleBackupServer},
-    store_server::{self, StoreServer},
     typed_machine_server::{self, TypedMachineServer},
     upgrades_server::{self, UpgradesServer},
     users_server::{self, UsersServer},
@@ -69,21 +67,11 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 18] = [
+pub(super) static ROUTES: [Route; 16] = [
     Route {
         streams: &["Pipeline", "Watch", "WatchMany"],
         needs_leader: true,
         ..Route::new(key_value_store_server::SERVICE_NAME, Right::User, serve!(key_value: KeyValueStoreServer))
-    },
-    Route {
-        streams: &["Exchange"],
-        needs_leader: true,
-        ..Route::new(kv_server::SERVICE_NAME, Right::User, serve!(key_value: KvServer))
-    },
-    Route {
-        streams: &["Exchange", "Watch", "WatchMany"],
-        needs_leader: true,
-        ..Route::new(store_server::SERVICE_NAME, Right::User, serve!(key_value: StoreServer))
     },
     Route {
         streams: &["Pipeline"],
@@ -256,9 +244,11 @@ mod tests {
 
     #[test]
     fn path_belongs_to_the_service_with_its_prefix() {
-        assert_eq!(method_of("coracle.v1.Kv", "/coracle.v1.Kv/Exchange"), Some("Exchange"));
-        for other in ["/coracle.v1.Kv", "/coracle.v1.Kvs/Commit", "coracle.v1.Kv/Commit", "/coracle.v1.Cluster/Join"] {
-            assert_eq!(method_of("coracle.v1.Kv", other), None, "{other}");
+        assert_eq!(method_of("coracle.v1.Users", "/coracle.v1.Users/List"), Some("List"));
+        for other in
+            ["/coracle.v1.Users", "/coracle.v1.Users2/List", "coracle.v1.Users/List", "/coracle.v1.Cluster/Join"]
+        {
+            assert_eq!(method_of("coracle.v1.Users", other), None, "{other}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests for the `Store` service, with a client on a real socket.
+//! Tests for transactions, leases and watches, with a client on a real socket.
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
@@ -6,14 +6,14 @@ use bytes::Bytes;
 use coracle::{
     client::{
         Client, ClientOptions,
-        pb::{self, store_client::StoreClient},
+        pb::{self, key_value_store_client::KeyValueStoreClient},
     },
     level::{
         Change, Changes, Condition, Error, Expiry, HandleOptions, Key, KeyRange, Level, MemoryKv, Outcome, Prefix,
         ReadAt, Revision, Step, StepResult, Transaction, Versioned,
         store::{
-            self, Answer, Call, ChangeStream, IdempotencyKey, Kv, ReadRequest, ReadResponse, ScanSpec, WatchSpec,
-            WriteRequest, WriteResponse,
+            self, Answer, Call, ChangeStream, IdempotencyKey, Kv, KvExt, ReadRequest, ReadResponse, ScanSpec,
+            WatchSpec, WriteRequest, WriteResponse,
         },
     },
 };
@@ -212,7 +212,7 @@ async fn watch_finds_the_node_that_still_has_the_changes() {
 #[tokio::test]
 async fn c34_watches_of_one_client_leave_room_for_those_of_another() {
     let served = start_with_budget(Arc::new(MemoryKv::new()), ApiLimits::default(), 8 << 20).await;
-    let connect = async || StoreClient::connect(format!("http://{}", served.address)).await.unwrap();
+    let connect = async || KeyValueStoreClient::connect(format!("http://{}", served.address)).await.unwrap();
     let mut greedy = connect().await;
     let mut watches = Vec::new();
     while let Ok(watch) = greedy.watch(pb::WatchRequest::default()).await {
@@ -236,7 +236,9 @@ async fn client_that_does_not_read_its_watches_leaves_room_for_requests() {
     let channel = endpoint.initial_stream_window_size(1 << 16).connect().await.unwrap();
     let mut watches = Vec::new();
     for _ in 0..WATCHES {
-        watches.push(StoreClient::new(channel.clone()).watch(pb::WatchRequest::default()).await.unwrap().into_inner());
+        watches.push(
+            KeyValueStoreClient::new(channel.clone()).watch(pb::WatchRequest::default()).await.unwrap().into_inner(),
+        );
     }
     let level = Level::with_options(Arc::new(connect(&[&served]).await), HandleOptions::default());
     for _ in 0..WRITES {
@@ -261,7 +263,8 @@ async fn client_that_does_not_read_its_watches_leaves_room_for_requests() {
 /// A store that accepts every watch, and only then finds its changes compacted.
 struct CompactedLater(MemoryKv);
 
-impl store::Backend for CompactedLater {
+#[tonic::async_trait]
+impl store::Kv for CompactedLater {
     async fn call(&self, call: Call) -> Result<Answer, Error> {
         Kv::call(&self.0, call).await
     }

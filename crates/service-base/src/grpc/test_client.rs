@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use coracle::client::pb;
 use futures_util::future::BoxFuture;
 use http_body::{Body, Frame};
 use hyper::{
@@ -58,9 +59,6 @@ impl PlainClient {
     pub(super) fn open(&self, path: &str, metadata: &[(&str, &str)]) -> PlainStream {
         let (requests, messages) = mpsc::unbounded_channel();
         let mut request = Request::post(format!("http://localhost{path}")).header("content-type", "application/grpc");
-        if metadata.iter().all(|(name, _)| *name != "user-agent") {
-            request = request.header("user-agent", "grpc-go/1.70.0");
-        }
         for (name, value) in metadata {
             request = request.header(*name, *value);
         }
@@ -220,4 +218,15 @@ pub(super) fn call_headers(path: &str) -> Vec<u8> {
     const POST_OVER_HTTP: [u8; 2] = [0x83, 0x86];
     let headers = [literal(&[4], path), literal(&[1], "localhost"), literal(&[15, 16], "application/grpc")];
     [&POST_OVER_HTTP[..], &headers.concat()].concat()
+}
+
+/// Returns a request for one unconditional step.
+pub(super) fn blind(step: pb::step::Step) -> pb::TransactRequest {
+    let transaction = pb::Transaction { then: vec![pb::Step { step: Some(step) }], ..Default::default() };
+    pb::TransactRequest { transaction: Some(transaction), idempotency_key: None, blind: true }
+}
+
+/// Returns a request that sets a key.
+pub(super) fn blind_put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::TransactRequest {
+    blind(pb::step::Step::Put(pb::PutStep { key: key.into(), value: value.into(), expiry: None }))
 }

@@ -13,13 +13,16 @@ use bytes::Bytes;
 use coracle::{
     client::{
         CLUSTER_ID_HEADER, Client, ClientOptions, ClusterError, Refusal, RefusalKind,
-        pb::{self, MembersResponse, Role, StatusResponse, cluster_client::ClusterClient, kv_client::KvClient},
-        status, wire,
+        pb::{
+            self, MembersResponse, Role, StatusResponse, cluster_client::ClusterClient,
+            key_value_store_client::KeyValueStoreClient,
+        },
+        status,
     },
     core::{Index, NodeId, Term},
     level::{
         Error, Level, MemoryKv, ReadAt, Revision,
-        store::{IdempotencyKey, Kv, ScanSpec, SessionId},
+        store::{IdempotencyKey, Kv, KvExt, ScanSpec, SessionId},
         wire::{Op, Txn},
     },
     transport::Address,
@@ -33,7 +36,7 @@ use tokio::{
 };
 use tonic::{Request, Status, transport::Channel};
 
-use super::{ApiLimits, pipeline::tests::Gated, serve};
+use super::{ApiLimits, pipeline::tests::Gated, serve, test_client::blind_put};
 use crate::{
     admin::{ConnectionCount, NodeControl, OperatorResult},
     auth::AccessControl,
@@ -237,13 +240,12 @@ async fn c22_request_for_another_cluster_is_rejected_without_effect() {
             Ok::<_, Status>(request)
         }
     };
-    let put = pb::Op { op: Some(pb::op::Op::Put(pb::Put { key: bytes("k"), value: bytes("v") })) };
-    let commit = pb::CommitRequest { ops: vec![put], once: None };
-    let mut other = KvClient::with_interceptor(channel.clone(), with_cluster_id("0000000000000008"));
-    let unary = other.commit(commit.clone()).await.unwrap_err();
-    let call = pb::Call { number: 1, call: Some(pb::call::Call::Commit(commit.clone())) };
-    let calls = futures_util::stream::iter([pb::ExchangeRequest { calls: vec![call] }]);
-    let stream = other.exchange(calls).await.unwrap_err();
+    let commit = blind_put("k", "v");
+    let mut other = KeyValueStoreClient::with_interceptor(channel.clone(), with_cluster_id("0000000000000008"));
+    let unary = other.transact(commit.clone()).await.unwrap_err();
+    let call = pb::PipelineCall { id: 1, request: Some(pb::pipeline_call::Request::Transact(commit.clone())) };
+    let calls = futures_util::stream::iter([pb::PipelineRequest { calls: vec![call] }]);
+    let stream = other.pipeline(calls).await.unwrap_err();
     for rejection in [unary, stream] {
         let error = status::to_error(&rejection).unwrap();
         assert!(matches!(&error, Error::Unavailable(reason) if reason.contains("0000000000000007")), "{error:?}");
@@ -252,9 +254,9 @@ async fn c22_request_for_another_cluster_is_rejected_without_effect() {
     assert!(operator.leave(pb::LeaveRequest { node_id: 1 }).await.is_err());
     // Any client may ask for the status, which contains the cluster's ID.
     assert_eq!(operator.status(pb::StatusRequest {}).await.unwrap().into_inner().cluster_id, Some(7));
-    let mut own = KvClient::with_interceptor(channel, with_cluster_id("0000000000000007"));
+    let mut own = KeyValueStoreClient::with_interceptor(channel, with_cluster_id("0000000000000007"));
     assert_eq!(
-        own.commit(commit).await.unwrap().into_inner().revision,
+        own.transact(commit).await.unwrap().into_inner().revision,
         1,
         "the rejected requests have written nothing"
     );
@@ -571,10 +573,9 @@ async fn c34_large_requests_leave_room_for_small_ones() {
     let gated = Gated::new();
     let served = start_with_budget(gated.clone(), ApiLimits::default(), 8 * LARGE).await;
     // These clients have no deadline, and do not retry rejected requests.
-    let connect = async || KvClient::connect(format!("http://{}", served.address)).await.unwrap();
-    let put = async |mut client: KvClient<Channel>, len: usize| {
-        let put = Op::Put { key: bytes("k"), value: Bytes::from(vec![b'v'; len]) };
-        client.commit(wire::commit_to_wire(Txn { ops: vec![put] }, None)).await
+    let connect = async || KeyValueStoreClient::connect(format!("http://{}", served.address)).await.unwrap();
+    let put = async |mut client: KeyValueStoreClient<Channel>, len: usize| {
+        client.transact(blind_put("k", vec![b'v'; len])).await
     };
     let mut waiting = Vec::new();
     for count in 1..=4 {

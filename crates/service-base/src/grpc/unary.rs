@@ -43,12 +43,6 @@ pub(super) fn fast_path(path: &str) -> Option<Handler> {
         "KeyValueStore/Transact" => serve::<pb::TransactRequest>,
         "KeyValueStore/GrantLease" => serve::<pb::GrantLeaseRequest>,
         "KeyValueStore/RenewLeases" => serve::<pb::RenewLeasesRequest>,
-        "Kv/GetMany" => serve::<pb::GetManyRequest>,
-        "Kv/ContainsMany" => serve::<pb::ContainsManyRequest>,
-        "Kv/Page" => serve::<pb::PageRequest>,
-        "Kv/Commit" => serve::<pb::CommitRequest>,
-        "Store/Update" => serve::<pb::UpdateRequest>,
-        "Store/Lookup" => serve::<pb::LookupRequest>,
         _ => return None,
     })
 }

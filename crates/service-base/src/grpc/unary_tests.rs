@@ -4,7 +4,7 @@ use std::{future::poll_fn, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle::{
-    client::pb::{self, kv_client::KvClient},
+    client::pb::{self, key_value_store_client::KeyValueStoreClient},
     level::MemoryKv,
 };
 use http_body::Body as _;
@@ -19,20 +19,19 @@ use tonic::{
 use super::{
     ApiLimits,
     pipeline::tests::Gated,
+    test_client::blind_put,
     tests::{Served, start_with, start_with_budget},
 };
 
 const SHORT: Duration = Duration::from_millis(50);
 const LONG: Duration = Duration::from_secs(20);
 
-async fn connect(served: &Served) -> KvClient<Channel> {
-    KvClient::connect(format!("http://{}", served.address)).await.unwrap()
+async fn connect(served: &Served) -> KeyValueStoreClient<Channel> {
+    KeyValueStoreClient::connect(format!("http://{}", served.address)).await.unwrap()
 }
 
-async fn put(kv: &mut KvClient<Channel>, len: usize) -> Result<u64, Status> {
-    let put = pb::op::Op::Put(pb::Put { key: Bytes::from_static(b"k"), value: vec![0; len].into() });
-    let request = pb::CommitRequest { ops: vec![pb::Op { op: Some(put) }], once: None };
-    Ok(kv.commit(request).await?.into_inner().revision)
+async fn put(kv: &mut KeyValueStoreClient<Channel>, len: usize) -> Result<u64, Status> {
+    Ok(kv.transact(blind_put("k", vec![0; len])).await?.into_inner().revision)
 }
 
 /// Sends a request and returns its response unread. The client still responds to pings.
@@ -41,7 +40,7 @@ async fn request_without_reading(channel: &mut Channel) -> http::Response<Body> 
     let mut bytes = vec![0];
     bytes.extend(u32::try_from(message.encoded_len()).unwrap().to_be_bytes());
     message.encode(&mut bytes).unwrap();
-    let request = http::Request::post("/coracle.v1.Kv/GetMany").header("content-type", "application/grpc");
+    let request = http::Request::post("/coracle.v1.KeyValueStore/GetMany").header("content-type", "application/grpc");
     poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
     let body = String::from_utf8(bytes).expect("the message is ASCII");
     channel.call(request.body(Body::new(body)).unwrap()).await.unwrap()

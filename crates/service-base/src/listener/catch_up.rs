@@ -7,7 +7,7 @@ use coracle::level::{
     Change, Changes, Error, ReadAt, Result, Revision, Value,
     history::{Event, EventPage, EventQuery, HistoryStatus, Position},
     internal::{PageMemory, read_revisions},
-    store::{Kv, ReadRequest},
+    store::{Kv, KvExt, ReadRequest},
 };
 use coracle_listener::{
     Account, Purpose, Reservation, cpu,

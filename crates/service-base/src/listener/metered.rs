@@ -149,7 +149,8 @@ fn needed_bytes(answer: &Result<Answer>) -> Option<usize> {
     }
 }
 
-impl store::Backend for MeteredKv {
+#[tonic::async_trait]
+impl store::Kv for MeteredKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         let need = Need::of(&call);
         let mut permit = match self.try_permit(need) {

@@ -128,7 +128,7 @@ async fn c39_member_without_the_store_serves_nobody_while_its_creation_is_unappl
 #[tokio::test(flavor = "multi_thread")]
 async fn c39_learner_without_the_store_catches_up_before_it_serves() {
     let cluster = TestCluster::start_with(2, typed).await;
-    let mut learner = cluster.node(0).raft_status().membership.node(cluster.node(1).id()).unwrap().clone();
+    let mut learner = cluster.node(0).group().raft_status().membership.node(cluster.node(1).id()).unwrap().clone();
     learner.role = core::MemberRole::Learner;
     cluster.node(0).transfer(Some(cluster.node(0).id())).await.unwrap();
     cluster.node(0).change_membership(core::MembershipChange { set: vec![learner], remove: vec![] }).await.unwrap();

@@ -403,7 +403,7 @@ impl Listeners {
             if port.limits.serves_etcd {
                 feed.spawn(auth::compat::delete_secret(Arc::clone(&local)));
             }
-            OtherGroups::of(node).iter().for_each(OtherGroups::mark_own_as_served);
+            OtherGroups::of(node.group()).iter().for_each(OtherGroups::mark_own_as_served);
             ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key, typed).await));
         }
         if let Some(port) = self.http {

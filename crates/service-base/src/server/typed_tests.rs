@@ -220,7 +220,7 @@ async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_afte
     assert_eq!(handle.propose(ADD).await.unwrap(), "1");
 
     (0..3).for_each(|index| cluster.stall_disk(index));
-    let last_index = || cluster.nodes().iter().map(|node| node.raft_status().last_index).max();
+    let last_index = || cluster.nodes().iter().map(|node| node.group().raft_status().last_index).max();
     let before = last_index();
     let handle = handle.with_timeout(Duration::from_secs(10));
     let (outcome, ()) = tokio::join!(handle.propose(ADD), async {

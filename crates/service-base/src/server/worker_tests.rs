@@ -127,7 +127,8 @@ async fn c21_command_that_may_have_committed_stays_unknown_when_the_cluster_chan
     let before = old.node(0).read_barrier().await.unwrap();
     old.stall_disk(0);
     let (outcome, _server) = tokio::join!(worker.propose(ADD), async {
-        old.wait_until("the command to be appended", async || old.node(0).raft_status().last_index > before).await;
+        old.wait_until("the command to be appended", async || old.node(0).group().raft_status().last_index > before)
+            .await;
         replace(servers.remove(0), &new).await
     });
     old.heal();
@@ -200,7 +201,7 @@ async fn c22_callers_queue_for_replies_that_exceed_their_session() {
         });
     }
     callers.join_all().await;
-    let entries = cluster.node(0).raft_status().last_index.0;
+    let entries = cluster.node(0).group().raft_status().last_index.0;
     assert!(entries < 4 * 128 * 3, "the callers have retried instead of waiting: {entries} entries");
 }
 

@@ -41,7 +41,7 @@ impl fmt::Display for SessionId {
 /// Identifies a write, so that it is applied once no matter how often it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
-    /// The session, from `Kv::open_session`.
+    /// The session, from `KvExt::open_session`.
     pub session: SessionId,
     /// The write's sequence number in its session, starting at 1. Never reuse a number for a different write.
     pub sequence: u64,

@@ -9,7 +9,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
-    Address, Frame, GroupHello, Hello, Host, Peer, PeerStats, Refusal, Sent, Transport, TransportError,
+    Address, Frame, GroupHello, Hello, Host, Peer, PeerStats, Refusal, RefusalScope, RemoteProcess, Sent, Transport,
+    TransportError,
     conformance::{self, Factory},
 };
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
@@ -48,11 +49,11 @@ impl Host for BuggyHost {
     fn hello(&self) -> Hello {
         self.host.hello()
     }
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.host.hosts(group)
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        self.host.replica(group)
     }
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        if self.bug == Bug::AdmitsAll { Ok(()) } else { self.host.admit(theirs) }
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+        if self.bug == Bug::AdmitsAll { Ok(()) } else { self.host.admit(theirs, process) }
     }
     fn receive(&self, mut frames: Vec<Frame>) {
         frames.retain(|_| {
@@ -64,10 +65,16 @@ impl Host for BuggyHost {
     fn unreachable(&self, group: GroupId, peer: NodeId) {
         self.host.unreachable(group, peer);
     }
-    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, scope: RefusalScope) {
         if self.bug != Bug::HidesRefusals {
-            self.host.refused(group, peer, refusal);
+            self.host.refused(group, peer, refusal, scope);
         }
+    }
+    fn advertised(&self) -> Vec<Address> {
+        self.host.advertised()
+    }
+    fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
+        self.host.addresses(group, node)
     }
     fn answer(&self, question: Bytes) -> Bytes {
         if self.bug == Bug::ChangesAnswers { Bytes::from_static(b"no") } else { self.host.answer(question) }

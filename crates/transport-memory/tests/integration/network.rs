@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 use coracle_transport::{
-    Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Sent, Transport, TransportError,
+    Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, RefusalScope, RemoteProcess, Sent,
+    Transport, TransportError,
 };
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
 
@@ -32,10 +33,10 @@ impl Host for TestHost {
         let groups = self.groups.lock().unwrap().iter().map(group).collect();
         Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups }
     }
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.groups.lock().unwrap().contains(&group).then_some(self.node)
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        self.groups.lock().unwrap().contains(&group).then_some((self.node, 0))
     }
-    fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
         if *self.refuses.lock().unwrap() { Err(Refusal::NoGroup) } else { Ok(()) }
     }
     fn receive(&self, frames: Vec<Frame>) {
@@ -44,6 +45,13 @@ impl Host for TestHost {
     fn unreachable(&self, _: GroupId, peer: NodeId) {
         self.lost.lock().unwrap().push(peer);
     }
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+    fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+        Vec::new()
+    }
+    fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
     fn answer(&self, question: Bytes) -> Bytes {
         if question.is_empty() { vec![0; 1024 * 1024 + 1].into() } else { question }
     }

@@ -15,7 +15,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 
 use super::Factory;
-use crate::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Sent, Transport};
+use crate::{
+    Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, RefusalScope, RemoteProcess, Sent,
+    Transport,
+};
 
 /// The group that single-group checks use.
 pub(super) const GROUP: GroupId = GroupId(1);
@@ -101,29 +104,23 @@ impl Host for Recorder {
         Hello { groups, ..state.hello }
     }
 
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.state().group(group).map(|hosted| hosted.node)
-    }
-
     fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
         let state = self.state();
         Some((state.group(group)?.node, state.generations.get(&group).copied().unwrap_or_default()))
     }
 
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        let state = self.state();
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+        let mut state = self.state();
         if let Some(refusal) = state.refuses.get(&(theirs.group, theirs.node)) {
             return Err(refusal.clone());
         }
         match (state.group(theirs.group).ok_or(Refusal::NoGroup)?.cluster, theirs.cluster) {
             (Some(ours), Some(theirs)) if ours != theirs => Err(Refusal::Cluster { ours, theirs }),
-            _ => Ok(()),
+            _ => {
+                state.formats.insert(theirs.group, process.features.format_max);
+                Ok(())
+            }
         }
-    }
-
-    fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        self.state().formats.insert(theirs.group, format_max);
-        Ok(())
     }
 
     fn receive(&self, frames: Vec<Frame>) {
@@ -135,8 +132,16 @@ impl Host for Recorder {
         self.state().lost.push((group, peer));
     }
 
-    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, _: RefusalScope) {
         self.state().refusals.push((group, peer, refusal.clone()));
+    }
+
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+
+    fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+        Vec::new()
     }
 
     /// Answers a number with that many bytes, and echoes any other question.

@@ -213,6 +213,7 @@ mod tests {
 
     use super::*;
     use crate::{GroupHello, PROTOCOL_VERSION, Refusal};
+    use crate::{RefusalScope, RemoteProcess};
 
     /// Records each received frame's term.
     #[derive(Default)]
@@ -223,11 +224,11 @@ mod tests {
             Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 0, groups: Vec::new() }
         }
 
-        fn hosts(&self, _: GroupId) -> Option<NodeId> {
+        fn replica(&self, _: GroupId) -> Option<(NodeId, u64)> {
             None
         }
 
-        fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+        fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
             Ok(())
         }
 
@@ -236,6 +237,16 @@ mod tests {
         }
 
         fn unreachable(&self, _: GroupId, _: NodeId) {}
+
+        fn advertised(&self) -> Vec<Address> {
+            Vec::new()
+        }
+
+        fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+            Vec::new()
+        }
+
+        fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
 
         fn answer(&self, question: Bytes) -> Bytes {
             question

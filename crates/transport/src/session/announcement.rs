@@ -77,6 +77,7 @@ mod tests {
     use coracle_core::NodeId;
 
     use super::*;
+    use crate::{Address, RefusalScope, RemoteProcess};
     use crate::{Features, Frame, PROTOCOL_VERSION, Refusal};
 
     struct Current;
@@ -86,14 +87,21 @@ mod tests {
             let hello = Hello { version: PROTOCOL_VERSION, features: 16, boot_nonce: 1, groups: Vec::new() };
             hello.with_format_hold(Some(15)).with_carrier()
         }
-        fn hosts(&self, _: GroupId) -> Option<NodeId> {
+        fn replica(&self, _: GroupId) -> Option<(NodeId, u64)> {
             None
         }
-        fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+        fn admit(&self, _: &GroupHello, _: &RemoteProcess) -> Result<(), Refusal> {
             Ok(())
         }
         fn receive(&self, _: Vec<Frame>) {}
         fn unreachable(&self, _: GroupId, _: NodeId) {}
+        fn advertised(&self) -> Vec<Address> {
+            Vec::new()
+        }
+        fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
+            Vec::new()
+        }
+        fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
         fn answer(&self, question: Bytes) -> Bytes {
             question
         }

@@ -14,7 +14,7 @@ use super::{
     shared::Shared,
 };
 use crate::{
-    Address, Host, Introduction, check_introduction,
+    Address, Host, Introduction, RefusalScope, check_introduction,
     links::{Backoff, Closing, Link, Member, Queued, expect_any},
 };
 
@@ -145,7 +145,7 @@ fn failed(
         return tracing::debug!(%address, %error, "no second connection to a peer; urgent frames take the first");
     }
     if let SessionError::RefusedThere(refusal) = error {
-        members.iter().for_each(|member| host.refused(member.group, member.id, refusal));
+        members.iter().for_each(|member| host.refused(member.group, member.id, refusal, RefusalScope::Process));
     }
     shared.outgoing_ended(link, address, error);
 }

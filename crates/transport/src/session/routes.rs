@@ -20,8 +20,8 @@ use super::{
     shared::Shared,
 };
 use crate::{
-    GroupHello, Hello, Host, Introduction, Refusal,
-    admission::{Process, admit},
+    GroupHello, Hello, Host, Introduction, Refusal, RefusalScope,
+    admission::RemoteProcess,
     links::{Link, Member, Queued},
 };
 
@@ -281,7 +281,7 @@ impl<'a> Routes<'a> {
         }
         if let SessionError::RefusedThere(refusal) = &error {
             let peers = self.routes.range(keys(group)).map(|((_, id), _)| *id);
-            peers.for_each(|id| self.host.refused_group(group, id, refusal));
+            peers.for_each(|id| self.host.refused(group, id, refusal, RefusalScope::Group));
         }
         self.shared.group_unreachable(self.link, group, &error);
     }
@@ -304,7 +304,7 @@ impl<'a> Routes<'a> {
         let asked = self.asked.take().map(|(groups, _)| groups).unwrap_or_default();
         // An earlier version also sends a hello when it has closed a group.
         let groups = if self.is_legacy { sorted(self.routes.keys().map(|(group, _)| *group)) } else { asked };
-        let process = Process::new(&theirs.hello, &theirs.addresses);
+        let process = RemoteProcess::new(&theirs.hello, &theirs.addresses);
         let hosted: BTreeMap<Key, &GroupHello> =
             theirs.hello.groups.iter().map(|hosted| ((hosted.group, hosted.node), hosted)).collect();
         for group in groups {
@@ -313,7 +313,7 @@ impl<'a> Routes<'a> {
                 let checked = match hosted.get(&(group, node)) {
                     None => Err(Refusal::NotHosted { group, node }),
                     Some(found) if found.incarnation != route.member.incarnation => Err(Refusal::Incarnation { node }),
-                    Some(found) => admit(self.host, found, &process),
+                    Some(found) => self.host.admit(found, &process),
                 };
                 let Err(refusal) = checked else {
                     (route.state, route.is_reported) = (State::Open, false);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Features, Frame, FrameError, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal,
-    admission::{Process, admit, check_term_and_message},
+    admission::{RemoteProcess, check_term_and_message},
 };
 
 /// Maximum number of groups per change notice. The remote process does not read while it writes, so everything sent to
@@ -21,7 +21,7 @@ const CHANGES_MAX: usize = GROUPS_MAX / 2;
 pub(super) struct Senders {
     host: Arc<dyn Host>,
     /// The process, as of its latest request.
-    process: Process,
+    process: RemoteProcess,
     senders: BTreeMap<GroupId, Sender>,
     /// Sender count that triggers the next sweep for stopped groups.
     sweep_at: usize,
@@ -59,7 +59,7 @@ impl Senders {
         }
         let mut senders = Senders {
             host,
-            process: Process::new(&theirs.hello, &[]),
+            process: RemoteProcess::new(&theirs.hello, &[]),
             senders: BTreeMap::new(),
             sweep_at: GROUPS_MAX,
             has_forgotten: false,
@@ -75,7 +75,7 @@ impl Senders {
 
     /// Checks the groups in a request. Each replaces everything known about that group, including the term.
     pub(super) fn add(&mut self, request: &Introduction) -> Answer {
-        self.process = Process::new(&request.hello, &request.addresses);
+        self.process = RemoteProcess::new(&request.hello, &request.addresses);
         self.may_notify = true;
         let groups = sorted(request.hello.groups.iter().map(|theirs| theirs.group));
         // Read before the hello, so that a restart in between is noticed with the next frame.
@@ -87,9 +87,8 @@ impl Senders {
         let mut refused = Vec::new();
         for theirs in &request.hello.groups {
             let local = replicas.get(&theirs.group).copied().zip(hosted.remove(&theirs.group));
-            let checked = local
-                .ok_or(Refusal::NoGroup)
-                .and_then(|local| admit(self.host.as_ref(), theirs, &self.process).map(|()| local));
+            let checked =
+                local.ok_or(Refusal::NoGroup).and_then(|local| self.host.admit(theirs, &self.process).map(|()| local));
             match checked {
                 Ok((replica, ours)) => {
                     let GroupHello { incarnation, cluster, .. } = ours;
@@ -171,12 +170,12 @@ impl Sender {
     /// Returns whether frames may reach the local replica's new generation before the other process has checked it.
     /// They may if it is still the node that they were sent to, and admits the sender. Dropping them instead would cost
     /// every new cluster an election timeout, because receiving the cluster ID starts a generation.
-    fn admit_again(&mut self, host: &dyn Host, replica: (NodeId, u64), process: &Process) -> bool {
+    fn admit_again(&mut self, host: &dyn Host, replica: (NodeId, u64), process: &RemoteProcess) -> bool {
         let Some(ours) = host.hello_for(&[self.theirs.group]).groups.pop() else { return false };
         let is_same = (replica.0, ours.incarnation) == (self.replica.0, self.incarnation)
             && (self.cluster.is_none() || self.cluster == ours.cluster);
         (self.replica, self.cluster) = (replica, ours.cluster);
-        let announced = Process { features: self.features, ..process.clone() };
-        is_same && admit(host, &self.theirs, &announced).is_ok()
+        let announced = RemoteProcess { features: self.features, ..process.clone() };
+        is_same && host.admit(&self.theirs, &announced).is_ok()
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 
 use super::{PeerCertificate, names_fit};
-use crate::{Address, Features, Frame, GroupHello, Hello, Host, Refusal};
+use crate::{Address, Frame, GroupHello, Hello, Host, Refusal, RefusalScope, RemoteProcess};
 
 /// A [`Host`] wrapper for one remote process. It admits a member only if the process's certificate is valid for a host
 /// in that member's addresses.
@@ -38,10 +38,6 @@ impl Host for Certified {
         self.host.advertised()
     }
 
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.host.hosts(group)
-    }
-
     fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
         self.host.replica(group)
     }
@@ -50,27 +46,15 @@ impl Host for Certified {
         self.host.addresses(group, node)
     }
 
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        self.host.admit(theirs)?;
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+        // First, because the host records the processes that it admits.
         let addresses = self.host.addresses(theirs.group, theirs.node);
         let expected: Vec<&str> = addresses.iter().filter_map(Address::host).collect();
-        if expected.is_empty() || names_fit(&self.certificate, &expected) {
-            return Ok(());
+        if !expected.is_empty() && !names_fit(&self.certificate, &expected) {
+            let expected = expected.into_iter().map(str::to_owned).collect();
+            return Err(Refusal::Certificate { node: theirs.node, expected, presented: self.certificate.names() });
         }
-        let expected = expected.into_iter().map(str::to_owned).collect();
-        Err(Refusal::Certificate { node: theirs.node, expected, presented: self.certificate.names() })
-    }
-
-    fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
-        self.host.admit_process(theirs, boot_nonce, addresses)
-    }
-
-    fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        self.host.admit_format(theirs, format_max)
-    }
-
-    fn admit_features(&self, theirs: &GroupHello, features: Features) -> Result<(), Refusal> {
-        self.host.admit_features(theirs, features)
+        self.host.admit(theirs, process)
     }
 
     fn receive(&self, frames: Vec<Frame>) {
@@ -85,12 +69,8 @@ impl Host for Certified {
         self.host.unreachable(group, peer);
     }
 
-    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        self.host.refused(group, peer, refusal);
-    }
-
-    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        self.host.refused_group(group, peer, refusal);
+    fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal, scope: RefusalScope) {
+        self.host.refused(group, peer, refusal, scope);
     }
 
     fn answer(&self, question: Bytes) -> Bytes {

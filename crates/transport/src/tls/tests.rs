@@ -14,7 +14,9 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, check_hello};
+use crate::{
+    Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, RefusalScope, RemoteProcess, check_hello,
+};
 
 type Change = fn(&mut CertificateParams);
 
@@ -438,7 +440,7 @@ impl Host for TestHost {
         hello()
     }
 
-    fn hosts(&self, _: GroupId) -> Option<NodeId> {
+    fn replica(&self, _: GroupId) -> Option<(NodeId, u64)> {
         None
     }
 
@@ -446,17 +448,19 @@ impl Host for TestHost {
         self.0.lock().clone()
     }
 
-    fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
-        Ok(())
-    }
-
-    fn admit_format(&self, _: &GroupHello, format_max: u32) -> Result<(), Refusal> {
-        if format_max == 1 { Ok(()) } else { Err(Refusal::unsupported_format(2, 1)) }
+    fn admit(&self, _: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
+        if process.features.format_max == 1 { Ok(()) } else { Err(Refusal::unsupported_format(2, 1)) }
     }
 
     fn receive(&self, _: Vec<Frame>) {}
 
     fn unreachable(&self, _: GroupId, _: NodeId) {}
+
+    fn advertised(&self) -> Vec<Address> {
+        Vec::new()
+    }
+
+    fn refused(&self, _: GroupId, _: NodeId, _: &Refusal, _: RefusalScope) {}
 
     fn answer(&self, question: Bytes) -> Bytes {
         question

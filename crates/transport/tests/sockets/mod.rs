@@ -18,8 +18,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 use coracle_transport::{
-    Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Route, Sent, Transport,
-    TransportError,
+    Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, RefusalScope, RemoteProcess,
+    Route, Sent, Transport, TransportError,
 };
 use coracle_wait::until;
 use tokio::{
@@ -65,18 +65,14 @@ impl Host for TestHost {
         self.advertised.lock().unwrap().clone()
     }
 
-    fn admit_process(&self, theirs: &GroupHello, _: u64, addresses: &[Address]) -> Result<(), Refusal> {
-        self.announced.lock().unwrap().push((theirs.node, addresses.to_vec()));
-        Ok(())
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        self.groups.lock().unwrap().contains(&group).then_some((self.node, 0))
     }
 
-    fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.groups.lock().unwrap().contains(&group).then_some(self.node)
-    }
-
-    fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
+    fn admit(&self, theirs: &GroupHello, process: &RemoteProcess) -> Result<(), Refusal> {
         let ours = self.cluster.lock().unwrap().clone();
         if theirs.cluster_name == ours {
+            self.announced.lock().unwrap().push((theirs.node, process.addresses.clone()));
             return Ok(());
         }
         Err(Refusal::ClusterName { ours, theirs: theirs.cluster_name.clone() })
@@ -95,7 +91,7 @@ impl Host for TestHost {
         self.lost.lock().unwrap().push((group, peer));
     }
 
-    fn refused(&self, _: GroupId, _: NodeId, refusal: &Refusal) {
+    fn refused(&self, _: GroupId, _: NodeId, refusal: &Refusal, _: RefusalScope) {
         self.refusals.lock().unwrap().push(refusal.clone());
     }
 

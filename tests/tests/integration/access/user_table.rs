@@ -4,7 +4,7 @@ use std::fs;
 
 use coracle::level::{
     ReadAt,
-    store::Kv,
+    store::KvExt,
     wire::{Op, Txn},
 };
 use coracle_tests::{

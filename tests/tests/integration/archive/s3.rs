@@ -167,7 +167,7 @@ async fn restored_count(archive: &Archive, target: Until) -> i64 {
 async fn add_and_archive(cluster: &TestCluster, archive: &Archive, amount: i64) -> (i64, Point) {
     let counter = cluster.node(cluster.leader().await).typed::<Counter>().unwrap();
     let sum = counter.propose(amount).await.unwrap();
-    let index = Some(cluster.node(cluster.leader().await).catch_up().await.unwrap());
+    let index = Some(cluster.node(cluster.leader().await).group().catch_up().await.unwrap());
     // Only a later command brings the next upload forward.
     counter.propose(0).await.unwrap();
     let restorable = || cluster.nodes().iter().filter_map(|node| node.archive_status()?.restorable).max();

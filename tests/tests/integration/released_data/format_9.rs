@@ -2,12 +2,15 @@
 
 use std::{fs, time::Duration};
 
-use coracle::level::{
-    Error, Level, Prefix, Revision,
-    history::{EventQuery, HistoryCommand, Position, RangeQuery, Retention},
-    procedure::CollectionHead,
-    store::{WriteRequest, WriteResponse},
-    wire::{Op, Txn},
+use coracle::{
+    level::store::KvExt,
+    level::{
+        Error, Level, Prefix, Revision,
+        history::{EventQuery, HistoryCommand, Position, RangeQuery, Retention},
+        procedure::CollectionHead,
+        store::{WriteRequest, WriteResponse},
+        wire::{Op, Txn},
+    },
 };
 use coracle_tests::{cli::coracle, wait::eventually};
 

@@ -9,7 +9,7 @@ use std::{
     net::{SocketAddr, TcpListener},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -17,11 +17,12 @@ use std::{
 use bytes::Bytes;
 use coracle_client::{
     Refusal, RefusalKind,
-    pb::{self, cluster_server, kv_server, kv_server::Kv as _, store_server},
+    pb::{self, cluster_server},
     status, wire,
 };
 use coracle_level::{
-    Error, Revision, Versioned,
+    Error, ReadAt, Revision, Value, Versioned,
+    handle::Committed,
     store::{Answer, Call, ReadResponse},
     wire::Op,
 };
@@ -67,24 +68,14 @@ pub(crate) struct State {
     pub(crate) closed_streams: AtomicUsize,
     /// Number of calls in each message of all streams.
     pub(crate) messages: Mutex<Vec<usize>>,
-    pub(crate) version: Mutex<Version>,
-    /// The path of each request for a key-value service, without `/coracle.v1.`.
+    /// Whether `Pipeline` is rejected as unimplemented, as by some proxies.
+    pub(crate) lacks_pipeline: AtomicBool,
+    /// The method of each request for `KeyValueStore`.
     pub(crate) paths: Mutex<Vec<String>>,
-    /// A status that replaces the response to a unary `Transact`, after it was executed.
+    /// A status that replaces the response to a unary call, after it was executed.
     pub(crate) lost_response: Mutex<Option<Status>>,
     /// Number of watches with a stream of their own.
     pub(crate) watches: AtomicUsize,
-}
-
-/// The release whose key-value services a node offers.
-#[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) enum Version {
-    /// Only `Kv`.
-    V0_1_0,
-    /// `Kv` and `Store`.
-    V0_1_1,
-    #[default]
-    Current,
 }
 
 /// Behaviour of a node for streams of calls.
@@ -141,8 +132,9 @@ impl Node {
         *self.state.mode.lock().unwrap() = mode;
     }
 
-    pub(crate) fn with_version(self, version: Version) -> Node {
-        *self.state.version.lock().unwrap() = version;
+    /// Makes the node reject call streams.
+    pub(crate) fn without_pipeline(self) -> Node {
+        self.state.lacks_pipeline.store(true, Ordering::SeqCst);
         self
     }
 
@@ -227,20 +219,7 @@ impl Fake {
     }
 
     async fn reply(&self, pb::PipelineCall { id, request }: pb::PipelineCall) -> pb::PipelineReply {
-        let answer = match wire::request_from_wire(request.unwrap()).unwrap() {
-            Call::Commit { txn, once } => {
-                let response = self.commit(Request::new(wire::commit_to_wire(txn, once))).await;
-                response.map(|response| Answer::Committed(wire::committed_from_wire(response.into_inner())))
-            }
-            Call::GetMany { at, keys } => {
-                let request = pb::GetManyRequest { at: wire::read_at_to_wire(at).ok(), keys };
-                let response = self.get_many(Request::new(request)).await;
-                response.map(|response| Answer::Values(wire::values_from_wire(response.into_inner())))
-            }
-            Call::ContainsMany { .. } => Ok(Answer::Contained(Versioned { value: Vec::new(), revision: Revision(1) })),
-            other => panic!("the fake node does not support {other:?}"),
-        };
-        let response = match answer {
+        let response = match self.execute(wire::request_from_wire(request.unwrap()).unwrap()).await {
             Ok(answer) => wire::response_to_wire(answer).unwrap(),
             Err(status) => pb::pipeline_reply::Response::Error(pb::Error::decode(status.details()).unwrap()),
         };
@@ -310,13 +289,13 @@ impl cluster_server::Cluster for Fake {
     }
 }
 
-type Replies = ReceiverStream<Result<pb::PipelineResponse, Status>>;
+type Messages<M> = ReceiverStream<Result<M, Status>>;
 
 impl Fake {
     async fn pipeline(
         self,
         request: Request<tonic::Streaming<pb::PipelineRequest>>,
-    ) -> Result<Response<Replies>, Status> {
+    ) -> Result<Response<Messages<pb::PipelineResponse>>, Status> {
         self.0.exchanges.fetch_add(1, Ordering::SeqCst);
         let streams = self.0.streams.lock().unwrap().clone();
         let is_compressed = matches!(streams, Streams::Compressed);
@@ -357,94 +336,59 @@ impl Fake {
     }
 }
 
-#[tonic::async_trait]
-impl kv_server::Kv for Fake {
-    type ExchangeStream = ReceiverStream<Result<pb::ExchangeResponse, Status>>;
-
-    async fn exchange(
-        &self,
-        _: Request<tonic::Streaming<pb::ExchangeRequest>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Err(Status::unimplemented("the fake node does not support this"))
+impl Fake {
+    async fn execute(&self, call: Call) -> Result<Answer, Status> {
+        match call {
+            Call::GetMany { at, keys } => self.get_many(at, &keys).await.map(Answer::Values),
+            Call::ContainsMany { .. } => Ok(Answer::Contained(Versioned { value: Vec::new(), revision: Revision(1) })),
+            Call::Commit { txn, .. } => self.commit(txn.ops).await.map(Answer::Committed),
+            Call::Lookup { .. } => Ok(Answer::Found(self.count().await)),
+            other => panic!("the fake node does not support {other:?}"),
+        }
     }
 
-    async fn get_many(&self, request: Request<pb::GetManyRequest>) -> Result<Response<pb::GetManyResponse>, Status> {
+    async fn get_many(&self, at: ReadAt, keys: &[Bytes]) -> Result<Versioned<Vec<Option<Value>>>, Status> {
         self.0.reads.fetch_add(1, Ordering::SeqCst);
         self.mode().await?;
-        let request = request.into_inner();
-        let at = request.at.unwrap_or_default();
-        if at.consistency() == pb::Consistency::Revision && !self.0.pinned.lock().unwrap().contains(&at.revision) {
-            return Err(status::from_error(&Error::SnapshotGone(Revision(at.revision))));
+        if let Some(revision) = at.revision().filter(|revision| !self.0.pinned.lock().unwrap().contains(&revision.0)) {
+            return Err(status::from_error(&Error::SnapshotGone(revision)));
         }
         let data = self.0.data.lock().unwrap();
-        let value =
-            |key| data.get(key).map(|value| pb::Value { value: value.clone(), created: 1, modified: 1, version: 1 });
-        let values = request.keys.iter().map(|key| pb::MaybeValue { value: value(key) }).collect();
-        Ok(Response::new(pb::GetManyResponse { values, revision: 1 }))
+        let first = Revision(1);
+        let value = |value: &Bytes| Value { value: value.clone(), created: first, modified: first, version: 1 };
+        Ok(Versioned { value: keys.iter().map(|key| data.get(key).map(value)).collect(), revision: first })
     }
 
-    async fn commit(&self, request: Request<pb::CommitRequest>) -> Result<Response<pb::CommitResponse>, Status> {
-        let request = request.into_inner();
+    async fn commit(&self, ops: Vec<Op>) -> Result<Committed, Status> {
         self.0.commits.fetch_add(1, Ordering::SeqCst);
         self.mode().await?;
-        if request.ops.iter().any(is_slow) {
+        if ops.iter().any(|op| matches!(op, Op::Put { key, .. } if key == "slow")) {
             self.0.slow.notified().await;
         }
-        for op in request.ops {
-            if let Some(pb::op::Op::Put(pb::Put { key, value })) = op.op {
+        for op in ops {
+            if let Op::Put { key, value } = op {
                 self.0.data.lock().unwrap().insert(key, value);
             }
         }
-        Ok(Response::new(pb::CommitResponse { revision: 7, integers: Vec::new() }))
+        Ok(Committed { revision: Revision(7), integers: Vec::new() })
     }
 
-    async fn snapshot(&self, _: Request<pb::SnapshotRequest>) -> Result<Response<pb::SnapshotResponse>, Status> {
-        self.mode().await?;
-        self.0.pinned.lock().unwrap().push(7);
-        Ok(Response::new(pb::SnapshotResponse { revision: 7 }))
+    async fn count(&self) -> Versioned<ReadResponse> {
+        struct Running<'a>(&'a AtomicUsize);
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::SeqCst);
+            }
+        }
+        self.0.running_lookups.fetch_add(1, Ordering::SeqCst);
+        let _running = Running(&self.0.running_lookups);
+        self.0.lookups.fetch_add(1, Ordering::SeqCst);
+        self.0.slow.notified().await;
+        Versioned { value: ReadResponse::Count(5), revision: Revision(1) }
     }
-
-    async fn release(&self, request: Request<pb::ReleaseRequest>) -> Result<Response<pb::ReleaseResponse>, Status> {
-        let revision = request.into_inner().revision;
-        self.0.pinned.lock().unwrap().retain(|pinned| *pinned != revision);
-        Ok(Response::new(pb::ReleaseResponse {}))
-    }
-
-    async fn contains_many(
-        &self,
-        _: Request<pb::ContainsManyRequest>,
-    ) -> Result<Response<pb::ContainsManyResponse>, Status> {
-        Ok(Response::new(pb::ContainsManyResponse { present: Vec::new(), revision: 1 }))
-    }
-
-    async fn page(&self, _: Request<pb::PageRequest>) -> Result<Response<pb::PageResponse>, Status> {
-        Err(Status::unimplemented("the fake node does not support this"))
-    }
-
-    async fn open_session(
-        &self,
-        _: Request<pb::OpenSessionRequest>,
-    ) -> Result<Response<pb::OpenSessionResponse>, Status> {
-        self.mode().await?;
-        Ok(Response::new(pb::OpenSessionResponse { session: 3 }))
-    }
-
-    async fn close_session(
-        &self,
-        _: Request<pb::CloseSessionRequest>,
-    ) -> Result<Response<pb::CloseSessionResponse>, Status> {
-        Ok(Response::new(pb::CloseSessionResponse {}))
-    }
-}
-
-#[tonic::async_trait]
-impl store_server::Store for Fake {
-    type WatchStream = ReceiverStream<Result<pb::WatchResponse, Status>>;
-    type WatchManyStream = ReceiverStream<Result<pb::WatchManyResponse, Status>>;
-    type ExchangeStream = ReceiverStream<Result<pb::StoreExchangeResponse, Status>>;
 
     /// Reports the beginning of the watch, and a deleted key.
-    async fn watch(&self, _: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(self, _: Request<pb::WatchRequest>) -> Result<Response<Messages<pb::WatchResponse>>, Status> {
         self.0.watches.fetch_add(1, Ordering::SeqCst);
         let (sender, messages) = tokio::sync::mpsc::channel(1);
         let deleted = Some(pb::change::Change::Deleted(pb::Empty {}));
@@ -459,9 +403,9 @@ impl store_server::Store for Fake {
     }
 
     async fn watch_many(
-        &self,
+        self,
         request: Request<tonic::Streaming<pb::WatchManyRequest>>,
-    ) -> Result<Response<Self::WatchManyStream>, Status> {
+    ) -> Result<Response<Messages<pb::WatchManyResponse>>, Status> {
         let ((sender, messages), mut requests) = (tokio::sync::mpsc::channel(1), request.into_inner());
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
@@ -473,35 +417,6 @@ impl store_server::Store for Fake {
         });
         Ok(Response::new(ReceiverStream::new(messages)))
     }
-
-    async fn update(&self, _: Request<pb::UpdateRequest>) -> Result<Response<pb::UpdateResponse>, Status> {
-        Err(Status::unimplemented("the fake node does not support this"))
-    }
-
-    async fn lookup(&self, _: Request<pb::LookupRequest>) -> Result<Response<pb::LookupResponse>, Status> {
-        struct Running<'a>(&'a AtomicUsize);
-        impl Drop for Running<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_sub(1, Ordering::SeqCst);
-            }
-        }
-        self.0.running_lookups.fetch_add(1, Ordering::SeqCst);
-        let _running = Running(&self.0.running_lookups);
-        self.0.lookups.fetch_add(1, Ordering::SeqCst);
-        self.0.slow.notified().await;
-        Ok(Response::new(wire::found_to_wire(Versioned { value: ReadResponse::Count(5), revision: Revision(1) })))
-    }
-
-    async fn exchange(
-        &self,
-        _: Request<tonic::Streaming<pb::StoreExchangeRequest>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Err(Status::unimplemented("the fake node does not support this"))
-    }
-}
-
-fn is_slow(op: &pb::Op) -> bool {
-    matches!(&op.op, Some(pb::op::Op::Put(put)) if put.key == "slow")
 }
 
 /// Returns a put of static text.

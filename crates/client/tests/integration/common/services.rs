@@ -2,41 +2,23 @@
 
 use std::{
     convert::Infallible,
+    sync::atomic::Ordering,
     task::{Context, Poll},
 };
 
 use coracle_client::{
-    pb::{
-        self,
-        cluster_server::ClusterServer,
-        kv_server::{Kv, KvServer},
-        pipeline_call, pipeline_reply,
-        store_server::{Store, StoreServer},
-    },
+    pb::{self, cluster_server::ClusterServer, pipeline_call, pipeline_reply},
     wire,
 };
-use coracle_level::store::{Answer, Call, ReadResponse};
 use tonic::{
-    Request, Response, Status, Streaming,
+    Request, Response, Status,
     body::Body,
     codegen::{BoxFuture, Service, http},
-    server::{Grpc, StreamingService, UnaryService},
+    server::Grpc,
 };
 use tonic_prost::ProstCodec;
 
-use super::{Fake, Replies, Version};
-
-/// `KeyValueStore` methods whose messages and handlers a deprecated service shares.
-const SHARED: [(&str, &str); 8] = [
-    ("GetMany", "Kv/GetMany"),
-    ("ContainsMany", "Kv/ContainsMany"),
-    ("OpenSession", "Kv/OpenSession"),
-    ("CloseSession", "Kv/CloseSession"),
-    ("OpenSnapshot", "Kv/Snapshot"),
-    ("ReleaseSnapshot", "Kv/Release"),
-    ("Watch", "Store/Watch"),
-    ("WatchMany", "Store/WatchMany"),
-];
+use super::Fake;
 
 #[derive(Clone)]
 pub(super) struct Services(pub(super) Fake);
@@ -51,79 +33,95 @@ impl Service<http::Request<Body>> for Services {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let path = request.uri().path().trim_start_matches("/coracle.v1.").to_owned();
-        if ["KeyValueStore/", "Kv/", "Store/"].iter().any(|service| path.starts_with(service)) {
-            self.0.0.paths.lock().unwrap().push(path.clone());
-        }
-        route(self.0.clone(), &path, request)
-    }
-}
-
-fn route(fake: Fake, path: &str, mut request: http::Request<Body>) -> BoxFuture<http::Response<Body>, Infallible> {
-    let version = *fake.0.version.lock().unwrap();
-    let method = path.strip_prefix("KeyValueStore/").filter(|_| version == Version::Current);
-    if let Some((_, path)) = SHARED.iter().find(|(name, _)| method == Some(name)) {
-        *request.uri_mut() = format!("/coracle.v1.{path}").parse().unwrap();
-        return route(fake, path, request);
-    }
-    match method {
-        Some("Pipeline") => Box::pin(async { Ok(Grpc::new(ProstCodec::default()).streaming(fake, request).await) }),
-        Some("Transact") => {
-            Box::pin(async { Ok(Grpc::new(ProstCodec::default()).unary(Transact(fake), request).await) })
-        }
-        Some("Count") => Box::pin(async { Ok(Grpc::new(ProstCodec::default()).unary(Count(fake), request).await) }),
-        _ if path.starts_with("Kv/") => KvServer::new(fake).call(request),
-        _ if path.starts_with("Store/") && version != Version::V0_1_0 => StoreServer::new(fake).call(request),
-        // This also rejects unknown paths.
-        _ => ClusterServer::new(fake).call(request),
-    }
-}
-
-impl StreamingService<pb::PipelineRequest> for Fake {
-    type Response = pb::PipelineResponse;
-    type ResponseStream = Replies;
-    type Future = BoxFuture<Response<Replies>, Status>;
-
-    fn call(&mut self, request: Request<Streaming<pb::PipelineRequest>>) -> Self::Future {
-        Box::pin(self.clone().pipeline(request))
-    }
-}
-
-struct Transact(Fake);
-
-impl UnaryService<pb::TransactRequest> for Transact {
-    type Response = pb::TransactResponse;
-    type Future = BoxFuture<Response<pb::TransactResponse>, Status>;
-
-    fn call(&mut self, request: Request<pb::TransactRequest>) -> Self::Future {
-        let (fake, request) = (self.0.clone(), pipeline_call::Request::Transact(request.into_inner()));
-        Box::pin(async move {
-            let Ok(Call::Commit { txn, once }) = wire::request_from_wire(request) else { panic!("not a blind write") };
-            let committed = fake.commit(Request::new(wire::commit_to_wire(txn, once))).await?.into_inner();
-            if let Some(status) = fake.0.lost_response.lock().unwrap().take() {
-                return Err(status);
-            }
-            match wire::response_to_wire(Answer::Committed(wire::committed_from_wire(committed))) {
-                Ok(pipeline_reply::Response::Transact(response)) => Ok(Response::new(response)),
-                other => panic!("unexpected response {other:?}"),
-            }
-        })
-    }
-}
-
-struct Count(Fake);
-
-impl UnaryService<pb::CountRequest> for Count {
-    type Response = pb::CountResponse;
-    type Future = BoxFuture<Response<pb::CountResponse>, Status>;
-
-    fn call(&mut self, _: Request<pb::CountRequest>) -> Self::Future {
         let fake = self.0.clone();
-        Box::pin(async move {
-            let found =
-                wire::found_from_wire(fake.lookup(Request::new(Default::default())).await?.into_inner()).unwrap();
-            let ReadResponse::Count(count) = found.value else { panic!("not a count") };
-            Ok(Response::new(pb::CountResponse { count, revision: found.revision.0 }))
-        })
+        let method = request.uri().path().strip_prefix("/coracle.v1.KeyValueStore/").map(str::to_owned);
+        fake.0.paths.lock().unwrap().extend(method.clone());
+        macro_rules! serve {
+            ($kind:ident, $handler:expr) => {
+                Box::pin(async { Ok(Grpc::new(ProstCodec::default()).$kind(Handler(fake, $handler), request).await) })
+            };
+        }
+        macro_rules! serve_call {
+            ($name:ident) => {
+                serve!(unary, |fake: Fake, request: Request<_>| async move {
+                    match fake.unary(pipeline_call::Request::$name(request.into_inner())).await? {
+                        pipeline_reply::Response::$name(response) => Ok(Response::new(response)),
+                        other => panic!("unexpected response {other:?}"),
+                    }
+                })
+            };
+        }
+        match method.as_deref().unwrap_or_default() {
+            "Pipeline" if !fake.0.lacks_pipeline.load(Ordering::SeqCst) => serve!(streaming, Fake::pipeline),
+            "Watch" => serve!(server_streaming, Fake::watch),
+            "WatchMany" => serve!(streaming, Fake::watch_many),
+            "GetMany" => serve_call!(GetMany),
+            "ContainsMany" => serve_call!(ContainsMany),
+            "Transact" => serve_call!(Transact),
+            "Count" => serve_call!(Count),
+            "OpenSnapshot" => serve!(unary, Fake::open_snapshot),
+            "ReleaseSnapshot" => serve!(unary, Fake::release_snapshot),
+            "OpenSession" => serve!(unary, Fake::open_session),
+            "CloseSession" => serve!(unary, Fake::close_session),
+            // This also rejects unknown paths.
+            _ => ClusterServer::new(fake).call(request),
+        }
+    }
+}
+
+/// Passes the requests of one method to a function.
+struct Handler<F>(Fake, F);
+
+impl<F, Q, A, R> Service<Request<Q>> for Handler<F>
+where
+    F: Fn(Fake, Request<Q>) -> R,
+    R: Future<Output = Result<Response<A>, Status>>,
+{
+    type Response = Response<A>;
+    type Error = Status;
+    type Future = R;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Q>) -> R {
+        self.1(self.0.clone(), request)
+    }
+}
+
+impl Fake {
+    async fn unary(&self, request: pipeline_call::Request) -> Result<pipeline_reply::Response, Status> {
+        let answer = self.execute(wire::request_from_wire(request).unwrap()).await?;
+        self.0.lost_response.lock().unwrap().take().map_or_else(|| Ok(wire::response_to_wire(answer).unwrap()), Err)
+    }
+
+    async fn open_snapshot(self, _: Request<pb::SnapshotRequest>) -> Result<Response<pb::SnapshotResponse>, Status> {
+        self.mode().await?;
+        self.0.pinned.lock().unwrap().push(7);
+        Ok(Response::new(pb::SnapshotResponse { revision: 7 }))
+    }
+
+    async fn release_snapshot(
+        self,
+        request: Request<pb::ReleaseRequest>,
+    ) -> Result<Response<pb::ReleaseResponse>, Status> {
+        self.0.pinned.lock().unwrap().retain(|pinned| *pinned != request.get_ref().revision);
+        Ok(Response::new(pb::ReleaseResponse {}))
+    }
+
+    async fn open_session(
+        self,
+        _: Request<pb::OpenSessionRequest>,
+    ) -> Result<Response<pb::OpenSessionResponse>, Status> {
+        self.mode().await?;
+        Ok(Response::new(pb::OpenSessionResponse { session: 3 }))
+    }
+
+    async fn close_session(
+        self,
+        _: Request<pb::CloseSessionRequest>,
+    ) -> Result<Response<pb::CloseSessionResponse>, Status> {
+        Ok(Response::new(pb::CloseSessionResponse {}))
     }
 }

@@ -25,7 +25,7 @@ async fn c17_idle_groups_are_silent_until_a_request_wakes_one() {
     for at in 0..3 {
         let (db, began) = (processes.node(at, 1).db(), Instant::now());
         db.put("a", at.to_string()).await.unwrap();
-        assert!(began.elapsed() < SECOND / 10 && processes.node(at, 2).is_hibernating());
+        assert!(began.elapsed() < SECOND / 10 && processes.node(at, 2).group().is_hibernating());
         within(5 * SECOND, "all hibernate again", || processes.is_hibernating()).await;
         for read in [ReadAt::Linearizable, ReadAt::Bounded(SECOND / 10)] {
             let other = processes.node((at + 1) % 3, 1).db().reading_at(read);
@@ -41,9 +41,9 @@ async fn c17_expiring_replies_wakes_a_group_only_once() {
     let processes = Processes::open(3).await;
     processes.create_with([1], |_, builder| builder.verify_interval(None)).await;
     within(5 * SECOND, "it hibernates although it keeps a reply", || processes.is_hibernating()).await;
-    let written = processes.node(0, 1).raft_status().last_index;
+    let written = processes.node(0, 1).group().raft_status().last_index;
     sleep(3600 * SECOND).await;
-    assert!(processes.node(0, 1).raft_status().last_index > written && processes.is_hibernating());
+    assert!(processes.node(0, 1).group().raft_status().last_index > written && processes.is_hibernating());
     let before = messages(&processes);
     sleep(1800 * SECOND).await;
     assert_eq!(messages(&processes), before);
@@ -72,7 +72,7 @@ async fn c17_a_dead_leader_is_replaced_without_a_request_and_catches_up_later() 
 async fn c17_a_leader_that_fails_in_a_living_process_is_replaced() {
     let processes = hibernating(2).await;
     let leader = processes.leader(1).unwrap();
-    processes.node(leader, 1).crash();
+    processes.node(leader, 1).group().crash();
     within(5 * SECOND, "a new leader", || processes.leader(1).is_some_and(|now| now != leader)).await;
 }
 
@@ -122,7 +122,7 @@ async fn one_member_without_hibernation_keeps_the_group_awake_and_stable() {
     processes.create_with([1], |at, builder| if at == 0 { builder.hibernate_after(None) } else { builder }).await;
     let term = processes.node(0, 1).status().term;
     sleep(30 * SECOND).await;
-    assert!(!processes.node(0, 1).is_hibernating());
+    assert!(!processes.node(0, 1).group().is_hibernating());
     assert_eq!(processes.node(0, 1).status().term, term);
     let zero = processes.all[0].group(2).hibernate_after(Some(Duration::ZERO)).start().await.unwrap_err();
     assert!(zero.to_string().contains("hibernate_after must be greater than zero"), "{zero}");

@@ -44,7 +44,7 @@ async fn c15_the_preferred_leader_wins_over_balancing_but_never_over_availabilit
     sleep(30 * SECOND).await;
     assert_eq!(terms(&processes), settled);
 
-    processes.node(0, 1).set_leader_priority(9);
+    processes.node(0, 1).group().set_leader_priority(9);
     within(15 * SECOND, "a hibernating group follows a change", || processes.leader(1) == Some(0)).await;
 
     processes.network.isolate(3);

@@ -92,12 +92,12 @@ impl Processes {
     }
 
     fn is_hibernating(&self) -> bool {
-        (0..self.all.len()).flat_map(|at| self.nodes(at)).all(|node| node.is_hibernating())
+        (0..self.all.len()).flat_map(|at| self.nodes(at)).all(|node| node.group().is_hibernating())
     }
 }
 
 fn leads(node: &Node) -> bool {
-    node.raft_status().leader == Some(node.id())
+    node.group().raft_status().leader == Some(node.id())
 }
 
 /// Waits on tokio's clock until `is_true` returns true, and fails after `limit`.

@@ -1,7 +1,7 @@
 //! Membership calls that are safe to follow.
 
 use coracle::{
-    JoinError, JoinRole, MemoryNetwork, RemovalError, RequestError,
+    JoinRole, MembershipError, MemoryNetwork,
     core::{MembershipChange, NodeId, NodeRecord},
 };
 
@@ -27,7 +27,7 @@ async fn c16_leave_outlasts_a_joining_node_that_has_died() {
     let network = MemoryNetwork::new();
     let nodes = bootstrap(2, |at| empty_node(&network, at)).await;
     let leader = leader(&nodes).await;
-    let own = nodes[leader].raft_status().membership.nodes[0].clone();
+    let own = nodes[leader].group().raft_status().membership.nodes[0].clone();
     let dead = NodeRecord { id: NodeId(3), addresses: vec![THREE[2].to_owned()], ..own };
     nodes[leader].change_membership(MembershipChange { set: vec![dead], remove: Vec::new() }).await.unwrap();
     nodes[leader].leave(nodes[1 - leader].id()).await.unwrap();
@@ -42,15 +42,15 @@ async fn c16_wait_until_removed_gives_a_definite_answer() {
     let leader = leader(&nodes).await;
     let leaving = &nodes[(leader + 1) % 3];
     let unasked = leaving.wait_until_removed(leaving.id(), MINUTE).await;
-    assert_eq!(unasked, Err(RemovalError::StillMember { reason: None }));
+    assert_eq!(unasked, Err(MembershipError::StillMember { reason: None }));
 
     // The two voters that would remain have no majority, although both have only just responded.
     let down = (leader as u64 + 2) % 3 + 1;
     network.isolate(down);
-    assert_eq!(nodes[leader].leave(leaving.id()).await, Err(RequestError::Unknown));
+    assert_eq!(nodes[leader].leave(leaving.id()).await, Err(MembershipError::Unknown));
     nodes[leader].db().put("boat", "dory").await.unwrap();
     let aborted = nodes[leader].wait_until_removed(leaving.id(), 10 * MINUTE).await;
-    assert!(matches!(aborted, Err(RemovalError::StillMember { reason: Some(_) })), "{aborted:?}");
+    assert!(matches!(aborted, Err(MembershipError::StillMember { reason: Some(_) })), "{aborted:?}");
 
     network.rejoin(down);
     nodes[leader].leave(leaving.id()).await.unwrap();
@@ -64,7 +64,7 @@ async fn node_is_added_by_the_address_that_its_builder_takes() {
     let network = MemoryNetwork::new();
     let first = bootstrap(1, |at| empty_node(&network, at)).await.remove(0);
     let invalid = first.join_at("nonsense", JoinRole::Voter).await;
-    assert!(matches!(invalid, Err(JoinError::Address(_))), "{invalid:?}");
+    assert!(matches!(invalid, Err(MembershipError::Address(_))), "{invalid:?}");
     let waiting = tokio::spawn(empty_node(&network, 1).standby().build());
     tokio::time::sleep(MINUTE).await;
     let id = first.join_at(THREE[1], JoinRole::Voter).await.unwrap();

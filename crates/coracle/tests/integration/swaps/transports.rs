@@ -69,7 +69,7 @@ async fn c01_two_rolling_restarts_move_a_cluster_from_its_own_transport_to_a_bui
         let addresses = [own[at], &sockets[at]];
         nodes[at] = cluster.builder(at, &addresses[usize::from(restart > 3)..]).build().await.unwrap();
         sockets[at] = nodes[at].addresses().last().unwrap().to_string();
-        let status = nodes[at].raft_status();
+        let status = nodes[at].group().raft_status();
         assert!(status.membership.node(status.id).unwrap().addresses.contains(&sockets[at]), "{restart}");
         assert_eq!(nodes[at].db().increment("restarts", 1).await.unwrap(), restart);
     }
@@ -82,7 +82,7 @@ async fn c01_record_keeps_an_address_that_its_node_has_never_configured() {
     let cluster = Cluster::new();
     let mut nodes = bootstrap(3, |at| cluster.builder(at, &THREE[at..=at])).await;
     let leader = &nodes[leader(&nodes).await];
-    let record = leader.raft_status().membership.node(nodes[0].id()).unwrap().clone();
+    let record = leader.group().raft_status().membership.node(nodes[0].id()).unwrap().clone();
     let addresses = vec![THREE[0].to_owned(), "custom:proxy".to_owned()];
     let change = MembershipChange { set: vec![NodeRecord { addresses, ..record }], remove: Vec::new() };
     leader.change_membership(change).await.unwrap();

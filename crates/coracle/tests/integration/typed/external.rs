@@ -198,7 +198,7 @@ async fn c20_external_state_reports_a_panic_and_skips_its_entry() {
 }
 
 #[tokio::test]
-async fn error_of_a_new_external_state_converts_and_that_of_0_1_2_keeps_its_type() {
+async fn error_of_a_new_external_state_converts_with_the_question_mark() {
     let failing =
         || Database { disk: Arc::new(Mutex::new(Disk { faults: vec!["recover"], ..Disk::default() })), uncommitted: 0 };
     // This is the bound that `?` needs under anyhow.
@@ -206,9 +206,6 @@ async fn error_of_a_new_external_state_converts_and_that_of_0_1_2_keeps_its_type
         error.to_string()
     }
     assert_eq!(text(TypedExternal::new(failing()).await.unwrap_err()), "recover");
-    #[expect(deprecated, reason = "released programs call it")]
-    let opened: Result<_, ExternalError> = TypedExternal::open(failing()).await;
-    assert_eq!(opened.unwrap_err().to_string(), "recover");
 }
 
 #[tokio::test(start_paused = true)]

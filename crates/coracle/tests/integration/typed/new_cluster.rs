@@ -171,7 +171,7 @@ async fn c20_first_remote_query_in_a_new_cluster_sees_the_migrated_state() {
         let gateway = Gateway::new::<R>(&nodes[1]).unwrap();
         let encoding = coracle_typed::internal::Encoding::Lossless;
         let query = || CheckedQuery::new::<R>(&encoding.encode_checked(&()).unwrap()).unwrap().1;
-        nodes[1].catch_up().await.unwrap();
+        nodes[1].group().catch_up().await.unwrap();
         let answer = gateway.query(query(), Consistency::Linearizable, &mut Plenty).await.unwrap().unwrap();
         assert_eq!(encoding.decode::<(u64, u8)>(&answer).unwrap().1, 10);
     }

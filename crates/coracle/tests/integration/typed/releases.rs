@@ -222,7 +222,7 @@ async fn c20_undecodable_command_of_an_older_format_needs_the_right_release_or_a
     let older = |builder: Builder| builder.options(|it| (it.replica.format_max, it.replica.log_entries_kept) = (9, 0));
     let cluster = TestCluster::start_with(3, move |index, builder| older(with::<One>(index, builder))).await;
     // Otherwise the snapshot that stores the initial state may include the command.
-    cluster.node(1).snapshot_for_new_members().await.unwrap();
+    cluster.node(1).group().snapshot_for_new_members().await.unwrap();
     cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
     cluster.converge().await;
     cluster.stop(1).await;

@@ -1,8 +1,11 @@
 //! The replies that sessions keep for retries: their size and their expiry, also in the key-value store (C22).
 
-use coracle::level::{
-    Error, Step, Transaction,
-    store::{Call, IdempotencyKey, WriteRequest},
+use coracle::{
+    level::store::KvExt,
+    level::{
+        Error, Step, Transaction,
+        store::{Call, IdempotencyKey, WriteRequest},
+    },
 };
 use coracle_typed::{
     internal::Encoding,
@@ -62,9 +65,9 @@ async fn c22_idle_reply_expires_within_an_hour_and_its_command_never_runs_again(
     assert!(backup_bytes(&cluster.node(0)).await > LARGE);
 
     sleep(HOUR).await;
-    let last_index = cluster.node(0).raft_status().last_index;
+    let last_index = cluster.node(0).group().raft_status().last_index;
     sleep(HOUR).await;
-    assert_eq!(cluster.node(0).raft_status().last_index, last_index, "the cluster is idle again");
+    assert_eq!(cluster.node(0).group().raft_status().last_index, last_index, "the cluster is idle again");
     for node in cluster.nodes() {
         assert!(backup_bytes(&node).await < LARGE);
     }
@@ -80,9 +83,9 @@ async fn c26_replies_expire_only_once_the_format_allows_it() {
     handle::<1>(&cluster, 0).propose(Command::Pad(LARGE)).await.unwrap();
     let last_index = cluster.node(0).read_barrier().await.unwrap();
     sleep(HOUR).await;
-    assert_eq!(cluster.node(0).raft_status().last_index, last_index);
+    assert_eq!(cluster.node(0).group().raft_status().last_index, last_index);
     let early = coracle::level::internal::ReplyExpiry(last_index).encode();
-    let reply = cluster.node(0).propose_unchecked(early).await.unwrap().data;
+    let reply = cluster.node(0).group().propose_unchecked(early).await.unwrap().data;
     assert_eq!(Response::decode(&reply), Some(Response::Undecodable));
     assert!(backup_bytes(&cluster.node(0)).await > LARGE);
 

@@ -402,6 +402,6 @@ async fn c20_snapshot_after_a_migration_keeps_the_log_for_subscribers() {
     let node = cluster.restart(0).await;
     node.typed::<WithTips<2>>().unwrap().propose(tip(1, 1)).await.unwrap();
     sleep(MINUTE).await;
-    let base = node.raft_status().base_index;
+    let base = node.group().raft_status().base_index;
     assert!(Index::ZERO < base && base < first, "the log starts after {base}");
 }

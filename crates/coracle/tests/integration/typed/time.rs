@@ -83,7 +83,7 @@ async fn c27_idle_group_hibernates_and_keeps_its_time_across_a_transfer() {
     };
     let members = futures_util::future::join_all(ADDRESSES.map(start)).await;
     assert_keeps_time(&members[0].1.typed().unwrap(), async {
-        assert!(members.iter().all(|(_, node)| node.is_hibernating()));
+        assert!(members.iter().all(|(_, node)| node.group().is_hibernating()));
         members.iter().find(|(_, node)| node.is_leader()).unwrap().1.transfer(None).await.unwrap();
     })
     .await;

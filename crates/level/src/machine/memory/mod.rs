@@ -16,7 +16,7 @@ use crate::machine::unknown_variant;
 use crate::{
     api::{
         Answer, Call, ChangeStream, Effect, Error, Expiry, Kv, Limits, LocalReplica, ReadRequest, Result, Revision,
-        SessionLimits, UserCommand, UserId, UserTable, Users, WatchSpec, WriteRequest, backend,
+        SessionLimits, UserCommand, UserId, UserTable, Users, WatchSpec, WriteRequest,
         limits::expiries,
         procedure::{Leadership, StateReader},
         resume::resuming_watch,
@@ -133,7 +133,8 @@ impl Inner {
     }
 }
 
-impl backend::Backend for MemoryKv {
+#[async_trait::async_trait]
+impl Kv for MemoryKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         self.limits.check_call(&call)?;
         let mut inner = self.inner.lock();

@@ -268,7 +268,7 @@ fn only_watchers_of_a_hidden_range_wait_and_all_of_them_are_woken() {
 #[tokio::test]
 async fn watch_on_a_store_yields_one_event_per_hidden_key() {
     let kv = crate::MemoryKv::new();
-    let write = async |update| crate::api::Kv::update(&kv, update, None).await.unwrap();
+    let write = async |update| crate::api::KvExt::update(&kv, update, None).await.unwrap();
     write(enable_history()).await;
     write(steps(puts("a", 5000, Expiry::Never))).await;
     let mut stream = crate::api::Kv::watch(&kv, WatchSpec { range: KeyRange::all(), after: None, values: false });

@@ -3,7 +3,7 @@
 use futures_util::stream;
 use tokio::{sync::watch, time::sleep};
 
-use crate::{api::backend::Backend, tests::support::*};
+use crate::tests::support::*;
 
 /// The fault to inject into the next conditional or leased write.
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +73,8 @@ impl Link {
     }
 }
 
-impl Backend for Link {
+#[async_trait::async_trait]
+impl Kv for Link {
     async fn call(&self, call: Call) -> Result<Answer> {
         if *self.is_cut.borrow() {
             return Err(unavailable());

@@ -16,7 +16,7 @@ use crate::{
     },
     cluster::{bootstrap_state::BootstrapState, request_header::Tag},
     error::StartError,
-    handle::Node,
+    handle::Group,
     io::resources::Resources,
     options::BootstrapMode,
     process::Process,
@@ -87,7 +87,7 @@ fn has_replaced(status: &Status) -> bool {
     !is_pending && status.membership_index <= status.commit_index
 }
 
-impl Node {
+impl Group {
     /// Waits until this successor's swap has committed. It keeps asking in the meantime, because the leader aborts a
     /// change that stalls.
     pub(crate) async fn finish_replacement(&self, resources: Resources, limit: Duration) -> Result<(), StartError> {

@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::{
     cluster::{applied::MemberQuestion, member_report::MemberReport, request_header::Tag},
-    handle::{Node, ping::Ping},
+    handle::{Group, ping::Ping},
     observe::symptoms::EVIDENCE_AGE_MAX,
     request::{BARRIER, CHECK},
 };
@@ -92,7 +92,7 @@ impl MemberCheck {
     }
 }
 
-impl Node {
+impl Group {
     /// Runs all checks, and records each result as soon as it is known.
     pub(super) async fn run_checks(&self) {
         let status = self.raft_status();

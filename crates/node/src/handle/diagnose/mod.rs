@@ -8,26 +8,26 @@ use coracle_core::{Membership, NodeId, Status};
 pub(crate) use self::checks::Checks;
 use crate::{
     cluster::{member_report::MemberReport, shared_state::MembershipState},
-    handle::{Node, other_groups::OtherGroups, ping::Ping},
+    handle::{Group, other_groups::OtherGroups, ping::Ping},
     observe::diagnosis::{Diagnosis, Problem, ProblemKind},
 };
 
 /// Maximum number of entries by which a ready node may trail an earlier commit index.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
-impl Node {
+impl Group {
     /// Checks this node and its cluster, and returns their problems, each with a cause and a next step.
     ///
     /// The checks write nothing: they ask each member, and try a read. It is linearizable unless the group may
     /// hibernate, or it has just succeeded on a slow link, where it would delay clients' reads. They take a few round
     /// trips, or up to about 10 s if the read or a member hangs. For a health endpoint, call this in a loop, and answer
-    /// from [`Node::last_diagnosis`].
+    /// from [`Group::last_diagnosis`].
     pub async fn diagnose(&self) -> Diagnosis {
         self.run_checks().await;
         self.last_diagnosis()
     }
 
-    /// Returns the node's current problems at once, using the checks of the latest [`Node::diagnose`] call. Without
+    /// Returns the node's current problems at once, using the checks of the latest [`Group::diagnose`] call. Without
     /// a call in the last 30 s, it misses failing reads and most faults of other members.
     pub fn last_diagnosis(&self) -> Diagnosis {
         let state = &self.shared.state;
@@ -77,7 +77,7 @@ impl Node {
         diagnosis
     }
 
-    /// Returns the fastest of the pings that recent [`Node::diagnose`] calls have sent to a member, unless it missed
+    /// Returns the fastest of the pings that recent [`Group::diagnose`] calls have sent to a member, unless it missed
     /// the last one.
     pub fn recent_ping(&self, member: NodeId) -> Option<Ping> {
         self.shared.checks.lock().members.get(&member)?.ping()

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index, LogRead};
-use coracle_node::{BootstrapMode, Node, NodeEvent, NodeOptions, Observation, Observer, StartError};
+use coracle_node::{BootstrapMode, Group, NodeEvent, NodeOptions, Observation, Observer, StartError};
 use coracle_storage::{
     Durability, Identity, InMemory, KvStore, LogBatch, LogStore, Machine, RecoveredLog, Result, SnapshotStore,
     StorageError, Store,
@@ -209,15 +209,15 @@ pub(crate) async fn start<S: Store + 'static>(
     network: &MemoryNetwork,
     store: &Arc<S>,
     options: NodeOptions,
-) -> std::result::Result<Node, StartError> {
+) -> std::result::Result<Group, StartError> {
     // Some tests pause the clock after the start, and it would jump while a worker thread answers.
     let machine = Box::new(InMemory::new(Count::default()).inline());
-    let starting = Node::start(options, store.clone(), Arc::new(network.transport()), machine);
+    let starting = Group::start(options, store.clone(), Arc::new(network.transport()), machine);
     tokio::time::timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 
 /// Bootstraps a cluster of nodes at `/memory/1` and so on, one on each store.
-pub(crate) async fn cluster<S: Store + 'static>(network: &MemoryNetwork, stores: &[Arc<S>]) -> Vec<Node> {
+pub(crate) async fn cluster<S: Store + 'static>(network: &MemoryNetwork, stores: &[Arc<S>]) -> Vec<Group> {
     cluster_with(network, stores, |_| {}).await
 }
 
@@ -226,7 +226,7 @@ pub(crate) async fn cluster_with<S: Store + 'static>(
     network: &MemoryNetwork,
     stores: &[Arc<S>],
     configure: fn(&mut NodeOptions),
-) -> Vec<Node> {
+) -> Vec<Group> {
     let of = stores.len() as u64;
     let starting: Vec<_> = stores
         .iter()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use coracle::{
-    client::{Client, ClusterError, RefusalKind, pb},
+    client::{Client, ClusterError, Refusal, RefusalKind, pb},
     level::internal::Backoff,
     transport::Address,
 };
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::{aborted::AbortReason, list::is_from_leader};
 use crate::{
-    commands::{compat, progress},
+    commands::progress,
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -94,7 +94,7 @@ async fn request_join(client: &Client, args: &JoinArgs, deadline: Instant, progr
         match client.join(&args.address.to_string(), args.learner).await {
             Err(ClusterError::Refused(refusal))
                 if refusal.kind == RefusalKind::Unreachable
-                    && !compat::is_wrong_port(&refusal)
+                    && !is_wrong_port(&refusal)
                     && Instant::now() + RETRY_PAUSE_MAX < deadline =>
             {
                 progress.set_message(crate::common::text::printable(refusal.reason));
@@ -179,6 +179,12 @@ fn timed_out(node: u64, seen: &Seen, timeout: Duration) -> Failure {
     let text = format!("node {} is still not a voter after {timeout:?}: {progress}", id(node));
     Failure::new(Code::Unavailable, text)
         .hint("The node is a member and keeps catching up. Follow its progress with `coracle members`, or retry with a longer --timeout.")
+}
+
+/// Returns whether a join was refused because the address is not a peer port, so that retrying is pointless. Released
+/// nodes send no code for this case, so their phrases are part of the protocol.
+fn is_wrong_port(refusal: &Refusal) -> bool {
+    ["does not speak", "speaks another protocol"].iter().any(|phrase| refusal.reason.contains(phrase))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::{
     client::ClientTls,
-    level::{KeyRange, LeaseId, LeaseStatus, Level, Scan, Snapshot, history::RangeQuery},
+    level::{KeyRange, LeaseId, Level, Scan, Snapshot, handle::LeaseStatus, history::RangeQuery},
 };
 use coracle_etcd::{Code as StatusCode, Status, pb};
 use coracle_redis::copy::Row;

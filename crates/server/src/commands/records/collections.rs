@@ -6,9 +6,12 @@
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle::level::{
-    Condition, Error, Expiry, KeyRange, Level, ReadAt, Revision, StepResult, Transaction,
-    store::{ReadRequest, ReadResponse, WriteRequest},
+use coracle::{
+    level::store::KvExt,
+    level::{
+        Condition, Error, Expiry, KeyRange, Level, ReadAt, Revision, StepResult, Transaction,
+        store::{ReadRequest, ReadResponse, WriteRequest},
+    },
 };
 use coracle_redis::copy::{Collection, Copier, Destination, with_prefix};
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use coracle::level::{
     Error, Level, Revision, Snapshot,
-    store::{Kv, WriteRequest, WriteResponse},
+    store::{Kv, KvExt, WriteRequest, WriteResponse},
 };
 use tokio::{task::JoinHandle, time::sleep};
 

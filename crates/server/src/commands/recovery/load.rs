@@ -9,6 +9,7 @@ use std::{
 use coracle::{
     client::Client,
     core::{ClusterId, LogTime},
+    level::store::KvExt,
     level::{
         Condition, Error, Expiry, KeyRange, Level, Step, Transaction, WriteBatch,
         machine::{BackupExpiry, BackupKey, BackupSummary},

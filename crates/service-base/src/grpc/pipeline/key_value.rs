@@ -2,9 +2,15 @@
 
 use std::task::{Context, Poll};
 
-use coracle::level::{
-    Result,
-    store::{Answer, Call, KvPipeline, Pipeline},
+use coracle::{
+    client::{
+        pb::{self, pipeline_reply},
+        status, wire,
+    },
+    level::{
+        Error, Result,
+        store::{Answer, Call, KvPipeline, Pipeline},
+    },
 };
 use futures_util::Stream;
 use prost::Message;
@@ -13,54 +19,46 @@ use tonic::{Request, Status};
 use super::{ANSWER_OVERHEAD, Executor, PipelineStream};
 use crate::grpc::{
     kv::{KvService, too_large, with_defaults},
-    protocol::{answer_bytes_max, is_old_client},
+    protocol::answer_bytes_max,
 };
 
-/// The executor for one service's calls (`Q`) and replies (`A`).
-pub(in crate::grpc) struct KvExecutor<Q, A> {
+/// The executor for `KeyValueStore.Pipeline`.
+pub(in crate::grpc) struct KvExecutor {
     pipeline: Box<dyn Pipeline>,
-    decode: fn(Q) -> (u64, Result<Call>),
-    encode: fn(u64, Result<Answer>) -> A,
     /// Maximum answer size for this client.
     answer_bytes_max: usize,
-    is_old_client: bool,
 }
 
-impl<Q: Unpin + 'static, A: Message + Unpin> PipelineStream<KvExecutor<Q, A>> {
-    /// Opens a stream. `decode` returns a call with its ID, and `encode` builds the reply for an ID.
+impl PipelineStream<KvExecutor> {
+    /// Opens a stream.
     pub(in crate::grpc) fn open(
         service: &KvService,
-        request: Request<impl Stream<Item = std::result::Result<Vec<Q>, Status>> + Send + 'static>,
-        decode: fn(Q) -> (u64, Result<Call>),
-        encode: fn(u64, Result<Answer>) -> A,
+        request: Request<impl Stream<Item = std::result::Result<Vec<pb::PipelineCall>, Status>> + Send + 'static>,
     ) -> std::result::Result<Self, Status> {
         let KvService { kv, limits, stopping } = service;
         let headers = request.metadata().as_ref();
         let executor = KvExecutor {
             pipeline: kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone()))),
-            decode,
-            encode,
             answer_bytes_max: answer_bytes_max(headers, limits.message_bytes_max),
-            is_old_client: is_old_client(headers),
         };
         PipelineStream::new(executor, *limits, stopping.clone(), request)
     }
 }
 
-impl<Q: Unpin + 'static, A: Message + Unpin> Executor for KvExecutor<Q, A> {
-    type Call = Q;
+impl Executor for KvExecutor {
+    type Call = pb::PipelineCall;
     type Answer = Answer;
-    type Reply = A;
+    type Reply = pb::PipelineReply;
 
     fn message_bytes_max(&self) -> usize {
         self.answer_bytes_max
     }
 
-    fn push(&mut self, call: Q) -> (u64, Result<&'static str>) {
-        let (number, call) = (self.decode)(call);
-        let name = call.map(|call| {
+    fn push(&mut self, pb::PipelineCall { id: number, request }: pb::PipelineCall) -> (u64, Result<&'static str>) {
+        let unknown = || Error::Unsupported("missing or unknown call type; it may require a newer version".to_owned());
+        let name = request.ok_or_else(unknown).and_then(wire::request_from_wire).map(|call| {
             let name = name(&call);
-            self.pipeline.push(number, with_defaults(call, self.is_old_client));
+            self.pipeline.push(number, with_defaults(call));
             name
         });
         (number, name)
@@ -74,16 +72,21 @@ impl<Q: Unpin + 'static, A: Message + Unpin> Executor for KvExecutor<Q, A> {
         self.pipeline.poll_answers(cx, answers)
     }
 
-    fn encode(&self, number: u64, answer: Result<Answer>) -> (A, usize) {
+    fn encode(&self, number: u64, answer: Result<Answer>) -> (pb::PipelineReply, usize) {
         let is_write = matches!(answer, Ok(Answer::Committed(_) | Answer::Updated(_)));
-        let mut reply = (self.encode)(number, answer);
+        let mut reply = reply_to(number, answer);
         let mut len = reply.encoded_len() + ANSWER_OVERHEAD;
         if len > self.answer_bytes_max {
-            reply = (self.encode)(number, Err(too_large(len, self.answer_bytes_max, is_write)));
+            reply = reply_to(number, Err(too_large(len, self.answer_bytes_max, is_write)));
             len = reply.encoded_len() + ANSWER_OVERHEAD;
         }
         (reply, len)
     }
+}
+
+fn reply_to(id: u64, answer: Result<Answer>) -> pb::PipelineReply {
+    let failed = |error| pipeline_reply::Response::Error(status::to_wire(&error));
+    pb::PipelineReply { id, response: Some(answer.and_then(wire::response_to_wire).unwrap_or_else(failed)) }
 }
 
 /// Describes a call for the log.

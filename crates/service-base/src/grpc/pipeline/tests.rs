@@ -14,13 +14,12 @@ use bytes::Bytes;
 use coracle::{
     client::{
         Client, ClientOptions,
-        pb::{self, kv_client::KvClient},
+        pb::{self, key_value_store_client::KeyValueStoreClient},
         status,
     },
     level::{
-        Error, Level, MemoryKv, ReadAt, Result, Revision, Value, Versioned,
-        handle::Committed,
-        store::{IdempotencyKey, Kv, ScanPage, ScanSpec, SessionId},
+        Error, Level, MemoryKv, ReadAt, Result,
+        store::{Answer, Call, Kv, KvExt},
         wire::Txn,
     },
 };
@@ -34,6 +33,7 @@ use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
     auth::AccessControl,
+    grpc::test_client::{blind, blind_put},
     grpc::{
         ApiLimits,
         tests::{FakeNode, Served, start_with, start_with_budget},
@@ -94,76 +94,53 @@ impl Drop for InFlight<'_> {
 
 #[tonic::async_trait]
 impl Kv for Gated {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        self.reads.fetch_add(1, Ordering::SeqCst);
-        self.kv.get_many(at, keys).await
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        self.kv.contains_many(at, keys).await
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        self.kv.page(at, scan).await
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        if call.read_at().is_some() {
+            self.reads.fetch_add(1, Ordering::SeqCst);
+        }
+        if !matches!(call, Call::Commit { .. }) {
+            return self.kv.call(call).await;
+        }
         let count = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
         let _in_flight = InFlight(self);
         self.in_flight_max.fetch_max(count, Ordering::SeqCst);
         self.gate.acquire().await.map_err(|_| Error::Closed)?.forget();
-        self.kv.commit(txn, once).await
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.kv.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        self.kv.release(revision).await
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        self.kv.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.kv.close_session(session).await
+        self.kv.call(call).await
     }
 }
 
 /// A call stream on a plain gRPC client.
 struct Stream {
-    sender: Option<mpsc::Sender<pb::ExchangeRequest>>,
-    answers: Streaming<pb::ExchangeResponse>,
+    sender: Option<mpsc::Sender<pb::PipelineRequest>>,
+    answers: Streaming<pb::PipelineResponse>,
 }
 
-async fn channel(served: &Served) -> KvClient<Channel> {
-    KvClient::connect(format!("http://{}", served.address)).await.unwrap()
+async fn channel(served: &Served) -> KeyValueStoreClient<Channel> {
+    KeyValueStoreClient::connect(format!("http://{}", served.address)).await.unwrap()
 }
 
-async fn open(kv: &KvClient<Channel>) -> std::result::Result<Stream, Status> {
+async fn open(kv: &KeyValueStoreClient<Channel>) -> std::result::Result<Stream, Status> {
     let (sender, receiver) = mpsc::channel(1024);
     let calls = stream::unfold(receiver, |mut receiver| async move { Some((receiver.recv().await?, receiver)) });
-    let answers = kv.clone().exchange(calls).await?.into_inner();
+    let answers = kv.clone().pipeline(calls).await?.into_inner();
     Ok(Stream { sender: Some(sender), answers })
 }
 
 impl Stream {
-    async fn send(&self, calls: Vec<pb::Call>) {
-        self.sender.as_ref().unwrap().send(pb::ExchangeRequest { calls }).await.unwrap();
+    async fn send(&self, calls: Vec<pb::PipelineCall>) {
+        self.sender.as_ref().unwrap().send(pb::PipelineRequest { calls }).await.unwrap();
     }
 
-    async fn next(&mut self) -> std::result::Result<Option<pb::ExchangeResponse>, Status> {
+    async fn next(&mut self) -> std::result::Result<Option<pb::PipelineResponse>, Status> {
         tokio::time::timeout(Duration::from_secs(20), self.answers.message()).await.unwrap()
     }
 
     /// Waits for this number of answers, and returns them by call number.
-    async fn answers(&mut self, count: usize) -> HashMap<u64, pb::answer::Answer> {
+    async fn answers(&mut self, count: usize) -> HashMap<u64, pb::pipeline_reply::Response> {
         let mut all = HashMap::new();
         while all.len() < count {
             let message = self.next().await.unwrap().unwrap();
-            all.extend(message.answers.into_iter().map(|answer| (answer.number, answer.answer.unwrap())));
+            all.extend(message.replies.into_iter().map(|reply| (reply.id, reply.response.unwrap())));
         }
         all
     }
@@ -175,27 +152,23 @@ impl Stream {
     }
 }
 
-fn call(number: u64, call: pb::call::Call) -> pb::Call {
-    pb::Call { number, call: Some(call) }
+fn call(number: u64, call: pb::pipeline_call::Request) -> pb::PipelineCall {
+    pb::PipelineCall { id: number, request: Some(call) }
 }
 
-fn commit(number: u64, op: pb::op::Op) -> pb::Call {
-    call(number, pb::call::Call::Commit(pb::CommitRequest { ops: vec![pb::Op { op: Some(op) }], once: None }))
-}
-
-fn put(number: u64, len: usize) -> pb::Call {
+fn put(number: u64, len: usize) -> pb::PipelineCall {
     let key = Bytes::from(format!("k{number}"));
-    commit(number, pb::op::Op::Put(pb::Put { key, value: vec![b'v'; len].into() }))
+    call(number, pb::pipeline_call::Request::Transact(blind_put(key, vec![b'v'; len])))
 }
 
-fn get(number: u64, key: &'static str) -> pb::Call {
+fn get(number: u64, key: &'static str) -> pb::PipelineCall {
     let keys = vec![Bytes::from_static(key.as_bytes())];
-    call(number, pb::call::Call::GetMany(pb::GetManyRequest { at: None, keys }))
+    call(number, pb::pipeline_call::Request::GetMany(pb::GetManyRequest { at: None, keys }))
 }
 
-fn error_of(answer: &pb::answer::Answer) -> Error {
+fn error_of(answer: &pb::pipeline_reply::Response) -> Error {
     match answer {
-        pb::answer::Answer::Error(error) => status::from_wire(error),
+        pb::pipeline_reply::Response::Error(error) => status::from_wire(error),
         other => panic!("expected an error, got {other:?}"),
     }
 }
@@ -204,11 +177,16 @@ fn error_of(answer: &pb::answer::Answer) -> Error {
 async fn each_call_gets_its_own_answer_or_error() {
     let served = start_with(Arc::new(MemoryKv::new()), ApiLimits::default()).await;
     let mut stream = open(&channel(&served).await).await.unwrap();
-    let increment = |number, key| commit(number, pb::op::Op::Increment(pb::Increment { key, by: 7 }));
+    let increment = |number, key| {
+        call(
+            number,
+            pb::pipeline_call::Request::Transact(blind(pb::step::Step::Increment(pb::Increment { key, by: 7 }))),
+        )
+    };
     let long = Bytes::from(vec![b'k'; 5000]);
     let invalid_read = pb::ReadAt { consistency: 77, ..Default::default() };
     let invalid_read = pb::ContainsManyRequest { at: Some(invalid_read), keys: Vec::new() };
-    let all = pb::PageRequest { limit: 10, ..Default::default() };
+    let all = pb::ScanRequest { limit: 10, ..Default::default() };
     stream.send(vec![put(1, 3)]).await;
     stream.answers(1).await;
     let contains = pb::ContainsManyRequest { at: None, keys: vec![Bytes::from("k1"), Bytes::from("k2")] };
@@ -218,22 +196,24 @@ async fn each_call_gets_its_own_answer_or_error() {
             increment(21, Bytes::from("k1")),
             increment(22, long),
             increment(23, Bytes::from("n")),
-            pb::Call { number: 24, call: None },
-            call(25, pb::call::Call::ContainsMany(invalid_read)),
-            call(26, pb::call::Call::ContainsMany(contains)),
-            call(u64::MAX, pb::call::Call::Page(all)),
+            pb::PipelineCall { id: 24, request: None },
+            call(25, pb::pipeline_call::Request::ContainsMany(invalid_read)),
+            call(26, pb::pipeline_call::Request::ContainsMany(contains)),
+            call(u64::MAX, pb::pipeline_call::Request::Scan(all)),
         ])
         .await;
     let answers = stream.answers(8).await;
-    assert!(matches!(&answers[&20], pb::answer::Answer::GetMany(got)
+    assert!(matches!(&answers[&20], pb::pipeline_reply::Response::GetMany(got)
         if got.values[0].value.as_ref().unwrap().value == "vvv"));
     assert_eq!(error_of(&answers[&21]), Error::NotAnInteger { key: "k1".to_owned() });
     assert!(matches!(error_of(&answers[&22]), Error::LimitExceeded { got: 5000, .. }));
-    assert!(matches!(&answers[&23], pb::answer::Answer::Commit(done) if done.integers == [7]));
-    assert!(matches!(error_of(&answers[&24]), Error::Protocol(reason) if reason.contains("unknown call")));
+    assert!(
+        matches!(&answers[&23], pb::pipeline_reply::Response::Transact(done) if done.results[0].step_result == Some(pb::step_result::StepResult::Integer(7)))
+    );
+    assert!(matches!(error_of(&answers[&24]), Error::Unsupported(reason) if reason.contains("unknown call")));
     assert!(matches!(error_of(&answers[&25]), Error::Protocol(reason) if reason.contains("77")));
-    assert!(matches!(&answers[&26], pb::answer::Answer::ContainsMany(got) if got.present == [true, false]));
-    assert!(matches!(&answers[&u64::MAX], pb::answer::Answer::Page(page) if !page.entries.is_empty()));
+    assert!(matches!(&answers[&26], pb::pipeline_reply::Response::ContainsMany(got) if got.present == [true, false]));
+    assert!(matches!(&answers[&u64::MAX], pb::pipeline_reply::Response::Scan(page) if !page.entries.is_empty()));
     stream.sender = None;
     assert_eq!(stream.next().await.unwrap(), None, "the stream ends after the client has closed its side");
 }
@@ -262,7 +242,7 @@ async fn message_with_too_many_calls_ends_the_stream_after_earlier_answers() {
     let mut stream = open(&channel(&served).await).await.unwrap();
     stream.send(vec![get(1, "k4")]).await;
     let answers = stream.answers(1).await;
-    assert!(matches!(&answers[&1], pb::answer::Answer::GetMany(got) if got.values[0].value.is_none()));
+    assert!(matches!(&answers[&1], pb::pipeline_reply::Response::GetMany(got) if got.values[0].value.is_none()));
 }
 
 #[tokio::test]
@@ -289,7 +269,7 @@ async fn too_large_answer_fails_only_its_own_call() {
     stream.send(vec![get(1, "large"), get(2, "small")]).await;
     let answers = stream.answers(2).await;
     assert!(matches!(error_of(&answers[&1]), Error::LimitExceeded { max: 1000, .. }));
-    assert!(matches!(&answers[&2], pb::answer::Answer::GetMany(_)));
+    assert!(matches!(&answers[&2], pb::pipeline_reply::Response::GetMany(_)));
 }
 
 #[tokio::test]
@@ -313,7 +293,7 @@ async fn calls_of_one_message_beyond_the_limit_wait() {
     let mut stream = open(&channel(&served).await).await.unwrap();
     let mut calls: Vec<_> = (0..40).map(|number| put(number, 1)).collect();
     // This call is rejected as soon as it leaves the queue.
-    calls.insert(20, pb::Call { number: 40, call: None });
+    calls.insert(20, pb::PipelineCall { id: 40, request: None });
     stream.send(calls).await;
     // The client closes its side, but the calls before that still get answers.
     stream.sender = None;
@@ -326,7 +306,7 @@ async fn calls_of_one_message_beyond_the_limit_wait() {
 
 const LARGE: usize = 256 << 10;
 
-fn large_gets(count: u64) -> Vec<pb::Call> {
+fn large_gets(count: u64) -> Vec<pb::PipelineCall> {
     (0..count).map(|number| get(number, "large")).collect()
 }
 
@@ -362,7 +342,7 @@ async fn c34_stream_with_unread_answers_gives_way_to_the_calls_of_others() {
     served.wait_for_bytes(|bytes| bytes > 2 * LARGE || bytes == 0).await;
     let mut other = open(&channel(&served).await).await.unwrap();
     other.send(large_gets(3)).await;
-    assert!(other.answers(3).await.values().all(|answer| matches!(answer, pb::answer::Answer::GetMany(_))));
+    assert!(other.answers(3).await.values().all(|answer| matches!(answer, pb::pipeline_reply::Response::GetMany(_))));
 }
 
 #[tokio::test]
@@ -374,7 +354,7 @@ async fn connection_carries_thousands_of_streams() {
         streams.push(open(&kv).await.unwrap());
     }
     streams[1999].send(vec![put(1, 1)]).await;
-    assert!(matches!(streams[1999].answers(1).await[&1], pb::answer::Answer::Commit(_)));
+    assert!(matches!(streams[1999].answers(1).await[&1], pb::pipeline_reply::Response::Transact(_)));
 }
 
 #[tokio::test]
@@ -434,7 +414,7 @@ async fn stream_without_calls_does_not_keep_its_connection_open() {
         let served = start_with(Arc::new(MemoryKv::new()), limits).await;
         if let Ok(mut stream) = open(&channel(&served).await).await
             && let Some(sender) = &stream.sender
-            && sender.send(pb::ExchangeRequest { calls: vec![put(1, 1)] }).await.is_ok()
+            && sender.send(pb::PipelineRequest { calls: vec![put(1, 1)] }).await.is_ok()
             && matches!(stream.next().await, Ok(Some(_)))
         {
             break stream.next().await.unwrap_err();

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use coracle::{
-    client::pb::store_client::StoreClient,
+    client::pb::key_value_store_client::KeyValueStoreClient,
     level::{Level, MemoryKv, Revision, store::WatchSpec},
 };
 use coracle_listener::Budget;
@@ -40,7 +40,7 @@ async fn connect(served: &Served) -> Client {
     let channel = endpoint.initial_stream_window_size(1 << 16).connect().await.unwrap();
     let (requests, receiver) = mpsc::channel(16);
     let sent = stream::unfold(receiver, |mut receiver| async move { Some((receiver.recv().await?, receiver)) });
-    let responses = StoreClient::new(channel).watch_many(sent).await.unwrap().into_inner();
+    let responses = KeyValueStoreClient::new(channel).watch_many(sent).await.unwrap().into_inner();
     Client { requests, responses, events: VecDeque::new() }
 }
 

@@ -20,7 +20,8 @@ const VALUE_BYTES: usize = 300;
 /// Counts the reads of the history's events.
 struct Counted(Arc<dyn Kv>, AtomicUsize);
 
-impl store::Backend for Counted {
+#[tonic::async_trait]
+impl store::Kv for Counted {
     async fn call(&self, call: Call) -> Result<Answer> {
         let is_read =
             matches!(call, Call::Lookup { lookup: ReadRequest::Events(_) | ReadRequest::ManyEvents { .. }, .. });

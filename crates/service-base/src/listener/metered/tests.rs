@@ -12,7 +12,8 @@ const MIB: usize = 1 << 20;
 /// An in-memory store with a pipeline, as a node's store has.
 struct Pipelined(Arc<dyn Kv>);
 
-impl store::Backend for Pipelined {
+#[tonic::async_trait]
+impl store::Kv for Pipelined {
     async fn call(&self, call: Call) -> Result<Answer> {
         self.0.call(call).await
     }
@@ -103,7 +104,8 @@ async fn c34_throttle_delays_large_writes_but_neither_small_ones_nor_reads() {
 /// A store that answers one call for each permit.
 struct Slow(Arc<Semaphore>);
 
-impl store::Backend for Slow {
+#[tonic::async_trait]
+impl store::Kv for Slow {
     async fn call(&self, _: Call) -> Result<Answer> {
         self.0.acquire().await.unwrap().forget();
         Ok(Answer::Done)

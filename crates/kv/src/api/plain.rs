@@ -1,7 +1,5 @@
-//! The compact form of an unconditional write, which version 0.1.0 used as its transaction type.
-//!
-//! It remains the log and wire encoding of plain writes. New code builds [`Step`]s, and [`Call::write`] converts them.
-//! Methods are deprecated only for rustdoc, so that programs that deny warnings keep compiling.
+//! The compact log and wire encoding of unconditional writes. Callers build [`Step`]s, and [`Call::write`] converts
+//! them.
 //!
 //! [`Call::write`]: crate::store::Call::write
 
@@ -52,7 +50,6 @@ pub struct Committed {
 
 impl Step {
     /// Returns whether the step has an equivalent [`Op`].
-    #[doc(hidden)]
     pub fn is_plain(&self) -> bool {
         matches!(self, Step::Put { expiry: Expiry::Never, .. } | Step::Delete(_) | Step::Increment(..))
     }
@@ -60,7 +57,6 @@ impl Step {
 
 impl Txn {
     /// Converts steps that are all [plain](Step::is_plain). `collect` reuses the allocation.
-    #[doc(hidden)]
     pub fn from_plain(steps: Vec<Step>) -> Txn {
         let ops = steps.into_iter().map(|step| match step {
             Step::Put { key, value, expiry: Expiry::Never } => Op::Put { key, value },
@@ -73,9 +69,7 @@ impl Txn {
 }
 
 impl Limits {
-    #[doc(hidden)]
-    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `check_call`"))]
-    pub fn check(&self, txn: &Txn) -> Result<()> {
+    pub(super) fn check(&self, txn: &Txn) -> Result<()> {
         within("batch_ops_max", self.batch_ops_max, txn.ops.len())?;
         self.check_fields(txn.ops.iter().map(|op| match op {
             Op::Put { key, value } => ((&key[..], key.len(), value.len()), true),
@@ -86,9 +80,7 @@ impl Limits {
 }
 
 impl User {
-    #[doc(hidden)]
-    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `check_call`"))]
-    pub fn check_txn(&self, txn: &Txn) -> Result<()> {
+    pub(super) fn check_txn(&self, txn: &Txn) -> Result<()> {
         txn.ops.iter().try_for_each(|op| match op {
             Op::Put { key, .. } | Op::Delete { key } | Op::Increment { key, .. } => self.check_key(key, true),
         })

@@ -1,4 +1,0 @@
-//! Auto traits that these types had in earlier releases, and that their fields no longer imply.
-
-impl std::panic::UnwindSafe for crate::LevelWorkload {}
-impl std::panic::RefUnwindSafe for crate::LevelWorkload {}
