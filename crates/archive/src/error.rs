@@ -69,7 +69,7 @@ pub enum ArchiveError {
     #[error("the archive lacks the key-value store that belongs to this typed state")]
     StoreMissing,
     /// Several timelines may hold the target, and none was chosen.
-    #[error("several timelines fit the target; choose one of {}", list(timelines))]
+    #[error("several timelines may be meant; choose one of {}", list(timelines))]
     Ambiguous {
         /// The candidates.
         timelines: Vec<TimelineId>,

@@ -17,6 +17,7 @@ use url::Url;
 use super::{
     RequestThread, S3,
     credentials::{CredentialsFile, checked},
+    root_cause,
     transport::{Connector, TIMEOUT},
 };
 
@@ -174,7 +175,7 @@ impl fmt::Debug for S3Builder {
 }
 
 fn connect(options: AmazonS3Builder) -> io::Result<AmazonS3> {
-    options.build().map_err(|error| invalid(format!("invalid S3 options: {error}")))
+    options.build().map_err(|error| invalid(format!("cannot set up the S3 client: {}", root_cause(&error))))
 }
 
 fn no_credentials() -> io::Error {

@@ -133,6 +133,24 @@ async fn c40_commands_turn_archiving_off_and_move_it_to_another_place() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn c40_recovered_cluster_succeeds_its_former_one() {
+    let archive = Bucket::default().archive();
+    let store = memory_store();
+    let former = single(&store).archive(archive.clone()).build().await.unwrap();
+    count(&former, 5).await;
+    former.shutdown().await;
+    let timeline = archive.timelines().unwrap()[0].id;
+    let index = Recovery::from_store(store.clone()).unwrap().recover(1).unwrap().data_index;
+
+    let recovered = single(&store).archive(archive.clone()).build().await.unwrap();
+    count(&recovered, 5).await;
+    recovered.shutdown().await;
+    let parents = Vec::from_iter(archive.timelines().unwrap().into_iter().filter_map(|timeline| timeline.parent));
+    assert_eq!(parents, [Parent { timeline, index }]);
+    assert_eq!(replayed_count(archive.replay(Until::Latest)).unwrap(), 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn c40_restored_cluster_archives_only_if_asked_and_names_its_parent() {
     let bucket = Bucket::default();
     let archive = bucket.archive();

@@ -21,6 +21,7 @@ const POSITION_BYTES_MAX: usize = 1024;
 /// Everything that a new leader needs to continue a history without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
+    /// Must stay first, because a recovery reads it.
     pub(crate) timeline: TimelineId,
     /// The first entry that could be restored after the last listing.
     pub(crate) oldest: Option<Index>,

@@ -40,6 +40,13 @@ impl ArchiveRecord {
         self.encode()
     }
 
+    /// Returns the first record of a cluster that continues this one's data after `index`.
+    pub(crate) fn successor(&self, index: Index) -> Option<ArchiveRecord> {
+        let timeline = self.progress.as_ref().and_then(|progress| progress.position.first_chunk());
+        let parent = timeline.map(|id| Lineage { timeline: u64::from_le_bytes(*id), index }).or(self.parent)?;
+        Some(ArchiveRecord { parent: Some(parent), ..ArchiveRecord::default() })
+    }
+
     /// Returns whether every member must be able to archive.
     pub(super) fn is_on(&self) -> bool {
         !self.is_off && (self.edition > 0 || self.place.is_some())
@@ -77,7 +84,7 @@ pub struct ArchiveProgress {
     pub restorable: Option<Index>,
     /// The time of that entry, or since when there is none, in Unix milliseconds.
     pub time: i64,
-    /// The rest of the position, which only the `coracle-archive` crate reads.
+    /// The timeline's ID in eight little-endian bytes, and then what only the `coracle-archive` crate reads.
     pub position: Bytes,
 }
 

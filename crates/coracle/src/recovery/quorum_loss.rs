@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     BuildError,
+    archive::ArchiveRecord,
     combined::{self, is_created, is_creation, store_group},
     stored_machine,
 };
@@ -131,7 +132,10 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
     let link = Link::of(&*machine);
     let may_skip = link.as_ref().is_some_and(|link| !link.options().skips.is_empty());
     let format = memberships(&found).map(Membership::format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
-    let membership = target.new_membership(format.unwrap_or(1))?;
+    // Without its parent, every later restore would have to ask which of the two clusters is meant.
+    let record = former.as_ref().and_then(|former| ArchiveRecord::read(&former.archive_record()).successor(end));
+    let record = record.map(|record| record.to_bytes()).unwrap_or_default();
+    let membership = target.new_membership(format.unwrap_or(1))?.with_archive_record(&record);
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
     let mut index = end.next();
     let term = Term(found.hard_state.term.max(last_term).0 + 1);

@@ -79,6 +79,9 @@ async fn c40_keys_are_restored_from_s3_after_leader_kills_an_outage_and_the_loss
     ];
     let run = |line: &str| shell(&format!("coracle {line}"), folder.path(), &variables, "");
     let list = || run(&format!("archive list {ARCHIVE} --archive-key right.key --json"));
+    let over_tls = variables.map(|(name, value)| (name, value.replace("http:", "https:")));
+    let over_tls = over_tls.each_ref().map(|(name, value)| (*name, &**value));
+    shell(&format!("coracle archive list {ARCHIVE}"), folder.path(), &over_tls, "").expect(78).stderr_has(&["CA cert"]);
     run("archive keygen right.key").expect(0);
     run("archive keygen wrong.key").expect(0);
     let key = text(&folder.path().join("right.key"));
@@ -126,6 +129,8 @@ async fn c40_keys_are_restored_from_s3_after_leader_kills_an_outage_and_the_loss
     command.args(format!("{restore} --archive-key right.key").split(' ')).current_dir(folder.path());
     let interrupted = Process::start(command.envs(variables).env("TMPDIR", "tmp"), &folder.path().join("log")).unwrap();
     wait_until("the replay has begun", || link.has_held());
+    // A hangup must not end the process, which would leave the decrypted data behind.
+    interrupted.signal("HUP").unwrap();
     interrupted.signal("TERM").unwrap();
     assert_eq!(interrupted.wait_for_exit(TIMEOUT).and_then(|status| status.code()), Some(75));
     assert_eq!(fs::read_dir(folder.path().join("tmp")).unwrap().count(), 0);

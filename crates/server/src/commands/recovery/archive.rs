@@ -13,6 +13,7 @@ use coracle_archive::{
 };
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Summary, blocking};
 use crate::{
@@ -89,7 +90,7 @@ pub(crate) struct PointArgs {
     /// Restore an archive as of an RFC 3339 time, such as 2027-01-02T09:30:00Z, a revision, or "latest"
     #[arg(long, value_name = "TIME", value_parser = parse::until)]
     pub(super) until: Option<Until>,
-    /// With --until: the timeline to restore, if several cover the target
+    /// With --until: the timeline to restore, if several may be meant
     #[arg(long, value_name = "ID", requires = "until")]
     timeline: Option<TimelineId>,
     #[command(flatten)]
@@ -105,6 +106,9 @@ pub(crate) struct PointArgs {
 /// Runs `work` with a temporary directory that is deleted even after a signal, because it holds decrypted data.
 pub(super) async fn with_scratch<T>(work: impl AsyncFnOnce(PathBuf) -> Outcome<T>) -> Outcome<T> {
     let mut signals = ShutdownRequest::watch(false)?;
+    // The work outlasts its terminal, as under `nohup`.
+    let _hangups =
+        signal(SignalKind::hangup()).map_err(|error| Failure::io("could not install signal handlers", &error))?;
     let scratch = TempDir::with_prefix("coracle-replay-")
         .map_err(|error| Failure::io("could not create a directory in TMPDIR", &error))?;
     tokio::select! {
@@ -315,11 +319,11 @@ impl From<ArchiveError> for Failure {
                 .hint("The key file must also list the earlier keys. If it does, this object is damaged."),
             ArchiveError::NotFound { .. } => Failure::new(Code::NotFound, text),
             ArchiveError::Ambiguous { .. } => Failure::new(Code::Usage, text)
-                .hint("Run `coracle archive list` to compare them, and pass one to --timeline."),
+                .hint("A timeline that has ended without a successor counts too, because it may be the cluster that you have lost. Run `coracle archive list` to compare them, and pass one to --timeline."),
             ArchiveError::Unreachable { target: Until::Latest, .. } => Failure::new(Code::NotFound, text)
                 .hint("The last writes have no snapshot yet, or objects are missing. Run `coracle archive verify`."),
             ArchiveError::Unreachable { .. } => Failure::new(Code::NotFound, text)
-                .hint("Pass a time or a revision in that range to --until, or wait for the next upload, which an idle cluster makes within three minutes. If the cluster has stopped, use `--until latest`."),
+                .hint("Pass a time or a revision in that range to --until. A target after its end needs the next upload, which an idle cluster makes within three minutes, or `--until latest` if the cluster has stopped."),
             ArchiveError::UnknownTime { .. } => {
                 Failure::new(Code::NotFound, text).hint("Pass one of those indexes, or another time, to --until.")
             }
