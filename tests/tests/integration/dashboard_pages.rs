@@ -88,6 +88,8 @@ fn keys_and_values_are_shown_unaltered() {
     browser.click("#keys .key");
     browser.wait_for("#value[open]");
     assert_eq!([browser.text("#value-text"), browser.text("#keys .value")], [notation; 2]);
+    put(&cluster, [("a".to_owned(), "changed".to_owned())]);
+    browser.wait_for_text("#value-text", "changed");
     let is_whole = "const key = document.querySelector('#keys tr:last-child .key');
         return key.scrollWidth <= key.clientWidth && key.innerText.endsWith('x1')";
     assert_eq!(browser.evaluate(is_whole), true, "the end of a long key is hidden");
@@ -135,6 +137,8 @@ fn paging_by_keyboard_keeps_the_focus_and_the_rows() {
     browser.wait_for_text("#keys tr:nth-child(2) .key", "k100a");
     browser.click("#key-previous");
     browser.wait_for_text("#keys .key", "k050");
+    browser.evaluate("history.back()");
+    browser.wait_for_text("#key-state", "Page 3");
 }
 
 #[test]
@@ -210,12 +214,26 @@ fn failover_and_quorum_loss_are_told_as_one_story() {
     browser.evaluate("document.getElementById('browser').scrollIntoView()");
     browser.wait_for_text("#key-note", "may be out of date: this node has no leader");
     assert_eq!(browser.text("#keys .value"), "value");
+    browser.wait_for_text("#vitals", "which may be out of date");
     wait_until("only the banner counts the voters", || !browser.text("#nodes").contains("voters"));
 
     cluster.nodes[serving].kill();
     browser.wait_for_text("#verdict", "Connection lost");
     assert_eq!(ids.each_ref().map(|id| browser.text(&card(id, "role"))), ["Unknown"; 3]);
     browser.wait_for_text("#key-note", "the node is not responding");
+}
+
+#[test]
+fn removed_node_states_nothing_about_the_cluster() {
+    let Some(browser) = start_browser() else { return };
+    let cluster = start_cluster(3);
+    let removed = cluster.others(cluster.leader())[0];
+    browser.open(&format!("http://{}/", http::address_of(&cluster.nodes[removed])));
+    browser.wait_for_text("#vitals", "0 keys, no quota");
+    cluster.cli(&["leave", &cluster.id(removed), "--timeout", "60s"]).expect(0);
+    browser.wait_for_text("#consequence", "not a cluster member");
+    let tiles = browser.text("#vitals");
+    assert_eq!(tiles.matches("Not reported").count(), 3, "{tiles}");
 }
 
 #[test]

@@ -71,6 +71,8 @@ const list = new Intl.ListFormat("en");
 const subject = (nodes) => `${list.format(nodes.map(({ label }) => label))} ${nodes.length === 1 ? "is" : "are"}`;
 /** @param {Node} node */
 const isVoter = ({ member }) => ["voter", "retiring", "demoting"].includes(member.role ?? "");
+/** @param {Node} node */
+const isOutside = ({ role }) => role === "removed" || role === "joining";
 /** @param {Problem} problem */
 const isCritical = ({ severity }) => severity === "critical";
 
@@ -129,8 +131,10 @@ function availabilityOf({ leader, nodes }) {
   const leading = nodes.find(({ id }) => id === leader.id);
   // Two followers that cannot reach each other could elect no leader, which only they can tell.
   const counts = nodes.filter((node) => node === leading || (node.isUp && node.voters && !node.problems?.some(isCritical)));
-  const healthy = Math.min(remaining, ...counts.map((node) => node.healthy_voters ?? 0));
-  const spare = Math.min(remaining - quorum, ...counts.map((node) => node.failures_tolerated ?? 0));
+  // A voter's own report of a fault is newer than the leader's count.
+  const able = remaining - voters.filter((node) => node.isUp && node.problems?.some(isCritical)).length;
+  const healthy = Math.min(able, ...counts.map((node) => node.healthy_voters ?? 0));
+  const spare = Math.min(able - quorum, ...counts.map((node) => node.failures_tolerated ?? 0));
   const summary = `${healthy} of ${formatCount(voters.length, "voter")} healthy, ${quorum} needed. ${leading?.label} is the leader in term ${leader.term}.`;
   const advice = adviceOf(nodes, () => true);
   if (leading?.problems?.some(isCritical)) return { level: "danger", title: "Unavailable", consequence: "The leader cannot serve requests.", summary, advice };
@@ -149,7 +153,7 @@ function availabilityOf({ leader, nodes }) {
 
 /** Returns the verdict if this node cannot tell the cluster's health. @param {Cluster} cluster @returns {Verdict | undefined} */
 function uncertaintyOf({ isConnected, isLoading, isSignedOut, refusal, leader, nodes }) {
-  if (isSignedOut) return { level: "unknown", title: "Signed out", consequence: "The node no longer accepts your credentials. The data below is out of date.", advice: [] };
+  if (isSignedOut) return { level: "unknown", title: "Signed out", consequence: "The node asks you to sign in. The data below is out of date.", advice: [] };
   if ((isLoading && !refusal) || (isConnected && nodes.length === 0)) return { level: "unknown", title: "Checking…", consequence: "Waiting for the members to report.", advice: [] };
   /** @type {(title: string, consequence: string) => Verdict} */
   const unknown = (title, consequence) => {
@@ -160,7 +164,7 @@ function uncertaintyOf({ isConnected, isLoading, isSignedOut, refusal, leader, n
   if (!isConnected) return unknown("Connection lost", "Reconnecting. The data below is out of date.");
   if (leader) return undefined;
   const reporting = nodes.filter(({ isUp }) => isUp);
-  if (reporting.length > 0 && reporting.every(({ role }) => role === "removed" || role === "joining")) {
+  if (reporting.length > 0 && reporting.every(isOutside)) {
     const verdict = unknown("Unknown", "This node is not a cluster member.");
     return { ...verdict, advice: [...adviceOf(reporting, isCritical), ...verdict.advice] };
   }
@@ -177,6 +181,7 @@ function dataOf({ leader, nodes }) {
   const node = nodes.find(({ id }) => id === leader?.id) ?? nodes.find(({ isUp }) => isUp);
   if (node?.data_bytes == null) return { title, level: "unknown", value: "–", detail: "Not reported" };
   const [value, keys] = [formatBytes(node.data_bytes), node.keys == null ? "Counting keys" : formatCount(node.keys, "key")];
+  if (!leader) return { title, level: "unknown", value, detail: `${keys} on ${node.label}, which may be out of date` };
   if (!node.quota_bytes) return { title, level: "good", value, detail: `${keys}, no quota` };
   const share = node.data_bytes / node.quota_bytes;
   const [level, used] = [levelOf(share >= QUOTA_WARNING, share >= SHARE_DANGER), `${Math.floor(100 * share)}% of the ${formatBytes(node.quota_bytes)} quota`];
@@ -227,7 +232,9 @@ function backupOf({ nodes, now }) {
 
 /** @param {Cluster} cluster @returns {Required<Verdict> & { vitals: Vital[] }} */
 export function assess(cluster) {
-  const vitals = [dataOf, diskOf, certificateOf, backupOf].map((vitalOf) => vitalOf(cluster));
+  // A node outside the cluster knows only its past.
+  const members = { ...cluster, nodes: cluster.nodes.filter((node) => !isOutside(node)) };
+  const vitals = [dataOf, diskOf, certificateOf, backupOf].map((vitalOf) => vitalOf(members));
   const verdict = { summary: "", vitals, ...(uncertaintyOf(cluster) ?? availabilityOf(cluster)) };
   if (verdict.level === "unknown") return verdict;
   for (const level of ["danger", "warning"]) verdict.advice.push(...vitals.flatMap(({ advice }) => (advice?.level === level ? [advice] : [])));

@@ -1,8 +1,9 @@
 // The key browser. Keys and values are escaped as in the CLI: \xNN is the byte with that number.
 
 import { byId, element, formatCount, keepChildren, setAttribute, setText } from "./dom.js";
-import { moveTo, place } from "./place.js";
-import { get } from "./request.js";
+import { onChange } from "./model.js";
+import { moveTo, onReturn, place } from "./place.js";
+import { NOT_RESPONDING, get } from "./request.js";
 import { lengthOf, showValue, ttlOf } from "./value.js";
 
 /** Milliseconds between the last keystroke and the search. */
@@ -12,6 +13,8 @@ const REFRESH_INTERVAL = 1000;
 let shown = { entries: [] };
 let queue = Promise.resolve();
 let isInView = false;
+/** Whether the stream of events has fallen silent, which shows sooner than a request's timeout. */
+let isSilent = false;
 
 /** Runs a step after the earlier ones, so that each press of a button starts from the page that the last one loaded. */
 function enqueue(step) {
@@ -34,7 +37,7 @@ async function update(mayMove) {
   const { entries = [] } = page;
   const keepsPlaces = shown.entries.every((entry, at) => at < entries.length && idOf(entry) === idOf(entries[at]));
   if (page.isUnanswered && shown.entries.length > 0) {
-    shown.outdated = "the node is not responding";
+    shown.outdated = NOT_RESPONDING;
   } else if (mayMove || page.error || keepsPlaces) {
     shown = { entries, ...page };
   } else {
@@ -50,13 +53,13 @@ async function keepUpdating() {
   setTimeout(keepUpdating, REFRESH_INTERVAL);
 }
 
-async function go(change) {
-  moveTo(change);
+async function go(change, isStep = true) {
+  moveTo(change, isStep);
   await load();
   byId("key-list").scrollTop = 0;
 }
 
-const firstPage = (prefix) => go({ prefix, page: 1, from: "", earlier: [] });
+const firstPage = (prefix, isStep = true) => go({ prefix, page: 1, from: "", earlier: [] }, isStep);
 
 function nextPage() {
   const { page, from, earlier } = place;
@@ -91,7 +94,8 @@ function databaseName(folder) {
 }
 
 function show() {
-  const { entries, next, error, outdated, hasChanged } = shown;
+  const { entries, next, error, hasChanged } = shown;
+  const outdated = isSilent ? NOT_RESPONDING : shown.outdated;
   const folders = path();
   const createCrumb = (folder) => {
     const name = folder ? (databaseName(folder) ?? folder.slice(folders[folders.indexOf(folder) - 1].length)) : "All keys";
@@ -144,7 +148,7 @@ export function browseKeys() {
   byId("key-search").value = place.prefix;
   byId("key-search").addEventListener("input", ({ target }) => {
     clearTimeout(typing);
-    typing = setTimeout(() => enqueue(() => firstPage(target.value)), SEARCH_AFTER);
+    typing = setTimeout(() => enqueue(() => firstPage(target.value, false)), SEARCH_AFTER);
   });
   byId("key-refresh").addEventListener("click", () => enqueue(load));
   byId("key-previous").addEventListener("click", () => enqueue(previousPage));
@@ -153,6 +157,16 @@ export function browseKeys() {
     isInView = changes.at(-1).isIntersecting;
     if (isInView) enqueue(() => update(true));
   }).observe(byId("browser"));
+  onChange(({ isConnected, isLoading }) => {
+    if (isSilent === !(isConnected || isLoading)) return;
+    isSilent = !isSilent;
+    show();
+  });
+  onReturn(() => {
+    byId("key-search").value = place.prefix;
+    enqueue(load);
+    showValue(place.key);
+  });
   enqueue(load).then(keepUpdating);
-  if (place.key !== null) showValue(place.key);
+  showValue(place.key);
 }

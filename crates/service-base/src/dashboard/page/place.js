@@ -9,25 +9,36 @@
  * @property {string | null} key The open key.
  */
 
-const query = new URLSearchParams(location.search);
+/** @returns {Place} */
+function placeInUrl() {
+  const query = new URLSearchParams(location.search);
+  return {
+    prefix: query.get("prefix") ?? "",
+    page: query.get("from") ? Math.max(2, Number.parseInt(query.get("page") ?? "", 10) || 0) : 1,
+    from: query.get("from") ?? "",
+    earlier: history.state ?? [],
+    key: query.get("key"),
+  };
+}
 
-/** @type {Place} */
-export const place = {
-  prefix: query.get("prefix") ?? "",
-  page: query.get("from") ? Math.max(2, Number.parseInt(query.get("page") ?? "", 10) || 0) : 1,
-  from: query.get("from") ?? "",
-  earlier: history.state ?? [],
-  key: query.get("key"),
-};
+export const place = placeInUrl();
 
-/** @param {Partial<Place>} change */
-export function moveTo(change) {
+/** @param {Partial<Place>} change @param {boolean} isStep Whether the Back button undoes the change. */
+export function moveTo(change, isStep = false) {
   const { prefix, page, from, earlier, key } = Object.assign(place, change);
   const parameters = { ...(prefix && { prefix }), ...(from && { page: String(page), from }), ...(key !== null && { key }) };
   const url = new URL(document.URL);
   url.search = String(new URLSearchParams(parameters));
-  history.replaceState(earlier, "", url);
+  history[isStep && url.search !== location.search ? "pushState" : "replaceState"](earlier, "", url);
 }
 
-// Links to the page's sections create history entries, which must not bring back an earlier position's URL.
-addEventListener("popstate", () => moveTo({}));
+/** Calls `listener` after the Back or Forward button has changed the place. @param {() => void} listener */
+export function onReturn(listener) {
+  addEventListener("popstate", () => {
+    const target = placeInUrl();
+    // A link to a section of the page creates a history entry without a state.
+    if (target.prefix === place.prefix && target.from === place.from && target.key === place.key) return moveTo({});
+    Object.assign(place, target);
+    listener();
+  });
+}

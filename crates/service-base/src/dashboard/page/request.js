@@ -1,6 +1,8 @@
 // Requests to the node that serves the page.
 
 export const REQUEST_TIMEOUT = 10_000;
+/** The reason that data is out of date after an unanswered request. */
+export const NOT_RESPONDING = "the node is not responding";
 
 /** Whether the node has rejected the browser's credentials. Only reloading the page asks for new ones. */
 export let isSignedOut = false;
