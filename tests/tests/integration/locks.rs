@@ -72,10 +72,13 @@ async fn fifty_clients_take_turns_while_leaders_are_killed() {
     // A client that has failed is reported when it is joined.
     let serve_everyone = || {
         let before = resource.acquisitions();
-        wait_until("every client acquires the lock again", || {
-            let is_served = resource.acquisitions().into_iter().zip(before).all(|(now, before)| now > before);
-            is_served || clients.iter().any(|client| client.is_finished())
-        });
+        // Each turn has its own deadline, because a whole round can take minutes on an overloaded machine.
+        for turn in 1..=CLIENTS {
+            wait_until("another client acquires the lock again", || {
+                let served = resource.acquisitions().into_iter().zip(before).filter(|(now, before)| now > before);
+                served.count() >= turn || clients.iter().any(|client| client.is_finished())
+            });
+        }
     };
     serve_everyone();
     for _ in 0..KILLS {
