@@ -2,7 +2,8 @@
 const assert = require("node:assert/strict");
 const { once } = require("node:events");
 const http = require("node:http");
-const { RedisStore } = require("connect-redis");
+// Its name resolves only with `import`, which ignores NODE_PATH.
+const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
 const session = require("express-session");
 const { createClient } = require("redis");
 const { main, nodes } = require("./_common");
