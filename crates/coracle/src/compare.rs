@@ -239,7 +239,7 @@ impl Node {
         let format = self.comparison_feed()?.format();
         self.require_leader().await?;
         let started = Instant::now();
-        while self.group().format() < format {
+        while self.format() < format {
             if started.elapsed() >= SWITCH_TIMEOUT {
                 return Err(Error::Unsupported(format!("comparing replicas needs cluster format {format}")));
             }

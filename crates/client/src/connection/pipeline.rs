@@ -16,10 +16,11 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, task};
+use tokio::{sync::oneshot, task, time::Instant};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
@@ -54,14 +55,14 @@ pub(crate) struct Pipeline<S: Service> {
 
 /// The last time at which a node or a proxy rejected the stream as unsupported. Clones share it.
 #[derive(Clone, Debug, Default)]
-struct Rejection(Arc<Mutex<Option<tokio::time::Instant>>>);
+struct Rejection(Arc<Mutex<Option<Instant>>>);
 
 impl Rejection {
     /// Time after which the stream is tried again, in case the node has been upgraded.
-    const LIFETIME: std::time::Duration = std::time::Duration::from_secs(60);
+    const LIFETIME: Duration = Duration::from_secs(60);
 
     fn record(&self) {
-        *self.0.lock() = Some(tokio::time::Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     fn is_recent(&self) -> bool {

@@ -123,7 +123,7 @@ impl TestCluster {
         }
         // The switch needs every member, so a test that stopped one too early would lack the newer features.
         let format = (0..nodes).map(|index| cluster.process(index).format_target).min().unwrap_or(1);
-        let has_switched = || cluster.nodes().iter().all(|node| node.group().format() >= format).then_some(());
+        let has_switched = || cluster.nodes().iter().all(|node| node.format() >= format).then_some(());
         cluster.poll("the new cluster to switch to its format", has_switched).await;
         cluster.converge().await;
         cluster.poll("the new cluster to store its initial state", || cluster.has_recorded_start().then_some(())).await;

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 const HELD: u32 = 15;
 
 fn formats(cluster: &TestCluster) -> Vec<u32> {
-    cluster.nodes().iter().map(|node| node.group().format()).collect()
+    cluster.nodes().iter().map(|node| node.format()).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn c26_new_node_starts_with_the_latest_format_within_its_hold() {
         let builder = Node::builder().address("/memory/1").network(&MemoryNetwork::new()).storage("memory:");
         let node = builder.hold_format(hold).store_options(StoreOptions::default()).build().await.unwrap();
         node.db().put("key", "value").await.unwrap();
-        assert_eq!((node.group().format(), node.group().store_format().await.unwrap()), (expected, expected), "{hold}");
+        assert_eq!((node.format(), node.group().store_format().await.unwrap()), (expected, expected), "{hold}");
     }
 }
 

@@ -80,9 +80,9 @@ async fn expect_only_reads(node: &Node) {
 }
 
 async fn withdrawal(node: &Node) -> Withdrawal {
-    until("the node withdraws", || node.group().withdrawal().is_some()).await;
+    until("the node withdraws", || node.withdrawal().is_some()).await;
     assert_eq!(node.read_barrier().await, Err(RequestError::Rejected(RejectReason::Withdrawn)));
-    node.group().withdrawal().unwrap()
+    node.withdrawal().unwrap()
 }
 
 fn copy_directory(from: &Path, to: &Path) {

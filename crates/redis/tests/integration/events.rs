@@ -31,7 +31,7 @@ async fn expect(subscriber: &mut Client, events: &str) {
 pub(crate) async fn cluster_in(format: u32) -> TestCluster {
     let cluster =
         TestCluster::start_with(1, move |_, builder| builder.options(|it| it.replica.format_max = format)).await;
-    cluster.wait_until("the format is active", async || cluster.node(0).group().format() == format).await;
+    cluster.wait_until("the format is active", async || cluster.node(0).format() == format).await;
     cluster.converge().await;
     cluster
 }

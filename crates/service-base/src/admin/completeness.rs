@@ -226,7 +226,7 @@ fn has_replayed(node: &Node) -> bool {
         && (status.leader.is_none() || status.membership_index <= status.commit_index);
     // A node that bootstraps the cluster writes the first entry itself, so that entry says nothing about what the
     // cluster has done since. The exception is an only member that has withdrawn, which may never write another.
-    let is_alone = matches!(node.group().withdrawal(), Some(Withdrawal::AddressInOtherCluster { .. }));
+    let is_alone = matches!(node.withdrawal(), Some(Withdrawal::AddressInOtherCluster { .. }));
     let first = if is_alone { Index::ZERO } else { Index(2) };
     has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(first)
 }

@@ -108,7 +108,7 @@ impl NodeControl for LocalNode {
             memory_bytes: resources.memory_bytes,
             disk_used_bytes: resources.disk_used_bytes,
             disk_free_bytes: resources.disk_free_bytes,
-            format: self.node.group().format(),
+            format: self.node.format(),
         }
     }
 

@@ -74,7 +74,7 @@ impl Cluster for Members {
     }
 
     fn has_withdrawn(&self) -> bool {
-        self.local.node.group().withdrawal().is_some()
+        self.local.node.withdrawal().is_some()
     }
 
     fn stall(&self) -> Option<String> {

@@ -32,7 +32,7 @@ impl Cluster {
         let cluster =
             Cluster { network: MemoryNetwork::new(), stores, nodes: Mutex::default(), calls: AtomicUsize::new(0) };
         let nodes = build_all((0..count).map(|node| cluster.builder(node)).collect()).await;
-        until("the cluster has the newest format", || nodes.iter().all(|node| node.group().format() >= 2)).await;
+        until("the cluster has the newest format", || nodes.iter().all(|node| node.format() >= 2)).await;
         *cluster.nodes.lock().unwrap() = nodes.into_iter().map(Some).collect();
         cluster
     }
