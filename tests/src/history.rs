@@ -94,6 +94,7 @@ fn identity(store: &dyn Store) -> Identity {
         engine: store.engine().to_owned(),
         cluster_name: token("identity", 1),
         clusters: BTreeMap::from([(GROUP, ClusterId(9))]),
+        format: 1,
     }
 }
 

@@ -114,7 +114,7 @@ impl Machine {
 
 /// Blames a failure to open the key-value store on the data's cluster format, if this version does not support it.
 fn explain(error: StorageError, store: &dyn Store) -> BuildError {
-    match store.identity().ok().flatten().map(|identity| identity.format()) {
+    match store.identity().ok().flatten().map(|identity| identity.format) {
         Some(format) if ClusterFormat::is_unsupported(format) => {
             Configuration::from(ConfigError::Format { format, supported: FORMAT_MAX }).into()
         }

@@ -190,7 +190,7 @@ fn open(dir: &Directory, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     };
     let dir = dir.clone();
     engine.set_sole_group_check(move |group| {
-        matches!(identity::read_in(&dir), Ok(Some(identity)) if identity.groups().all(|(id, _)| id == group))
+        matches!(identity::read_in(&dir), Ok(Some(identity)) if identity.clusters.keys().all(|id| *id == group))
     });
     Ok(Arc::new(engine))
 }

@@ -349,6 +349,7 @@ mod tests {
             engine: "sled".to_owned(),
             cluster_name: "c".to_owned(),
             clusters: Default::default(),
+            format: 1,
         };
         identity::write(directory.path(), &identity).unwrap();
         assert_eq!(engine(directory.path()).unwrap(), "sled");

@@ -33,7 +33,7 @@ pub(crate) fn find(
         _ => {}
     }
     // Startup refuses such stores with a more specific error.
-    if store.identity()?.is_none_or(|identity| ClusterFormat::is_unsupported(identity.format())) {
+    if store.identity()?.is_none_or(|identity| ClusterFormat::is_unsupported(identity.format)) {
         return Ok(None);
     }
     let (_, recovered) = read?;

@@ -233,7 +233,7 @@ impl EntryBatch {
         }
         let memberships = self.entries().iter().filter(|entry| entry.kind == EntryKind::Membership);
         let decoded = memberships.filter_map(|entry| Membership::decode(entry.data.clone()).ok());
-        decoded.map(|membership| membership.format()).max().unwrap_or(1)
+        decoded.map(|membership| membership.format).max().unwrap_or(1)
     }
 
     /// Returns whether `self` can directly follow `earlier` in a log, with no gap and no decrease in term.

@@ -54,8 +54,7 @@ mod runs;
 mod side_message;
 mod types;
 
-#[doc(hidden)]
-pub use bugs::Bug;
+use bugs::Bug;
 pub use config::{Config, ConfigError};
 pub use entry::{DecodeError, Entry, EntryBatch, EntryKind, decode_runs, encode_runs, encoded_len, salvage_run};
 pub use format::{ClusterFormat, FORMAT_MAX, HIBERNATION_FORMAT};
@@ -69,10 +68,11 @@ pub use output::{
 pub use raft::{Progress, Raft, Role, Status, Usage};
 pub use rng::Rng;
 pub use runs::{EntryBatches, IntoRuns};
+pub use side_message::{ClockReading, FreeSpace, SideMessage, Signal, Standing, WallTimeRequest};
 pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, ReadId, Term, Time, WriteSeq};
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::side_message::{ClockReading, FreeSpace, SideMessage, Signal, Standing, WallTimeRequest};
+    pub use crate::{bugs::Bug, membership::StoredMembership};
 }

@@ -79,7 +79,7 @@ impl Log {
 
     /// Returns whether `membership` is valid and has a supported cluster format.
     pub(crate) fn accepts(&self, membership: &Membership) -> bool {
-        membership.is_valid() && membership.format() <= self.format_max
+        membership.is_valid() && membership.format <= self.format_max
     }
 
     /// Decodes the memberships in a run.
@@ -87,7 +87,7 @@ impl Log {
         let entries = run.iter().filter(|(_, entry)| entry.kind == EntryKind::Membership);
         let decode = |(index, entry): (Index, &Entry)| {
             let membership = Membership::decode(entry.data.clone())?;
-            if membership.format() <= self.format_max { Ok((index, membership)) } else { Err(DecodeError::Membership) }
+            if membership.format <= self.format_max { Ok((index, membership)) } else { Err(DecodeError::Membership) }
         };
         entries.map(decode).collect()
     }

@@ -67,6 +67,7 @@ pub struct MembershipChange {
 /// of both the voters and `outgoing`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(from = "StoredMembership", into = "StoredMembership"))]
 pub struct Membership {
     /// ID of the cluster.
     pub cluster: ClusterId,
@@ -75,17 +76,60 @@ pub struct Membership {
     /// The old voters during joint consensus, sorted; empty otherwise.
     pub outgoing: Vec<NodeId>,
     /// Pending changes that succeed or fail independently, as one sorted list of nodes per request. Empty unless
-    /// several requests are pending. If the cluster format is above 1, the last list encodes that and the archive
-    /// record; use [`Membership::format`] and [`Membership::archive_record`] to read them.
+    /// several requests are pending.
+    pub changes: Vec<Vec<NodeId>>,
+    /// The cluster format that applies from this membership onward. It is 1 until the cluster switches to a newer one.
+    pub format: u32,
+    /// The settings and the position of the group's continuous backup, which are opaque to the core. They are kept here
+    /// because every snapshot includes the membership, whatever the state machine. Empty before
+    /// [`ClusterFormat::V0_2_0`].
+    pub archive_record: Bytes,
+}
+
+/// A membership as it is stored and sent.
+///
+/// If the cluster format is above 1, `changes` ends with a trailer: `FORMAT_MARK`, the format and, if there is an
+/// archive record, its length in bytes and its little-endian words.
+#[derive(Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(rename = "Membership"))]
+pub struct StoredMembership {
+    /// ID of the cluster.
+    pub cluster: ClusterId,
+    /// All node records.
+    pub nodes: Vec<NodeRecord>,
+    /// The old voters during joint consensus.
+    pub outgoing: Vec<NodeId>,
+    /// The pending changes, followed by the trailer.
     #[cfg_attr(feature = "serde", serde(default))]
     pub changes: Vec<Vec<NodeId>>,
+}
+
+impl From<Membership> for StoredMembership {
+    fn from(membership: Membership) -> StoredMembership {
+        let trailer = membership.trailer();
+        let Membership { cluster, nodes, outgoing, mut changes, .. } = membership;
+        changes.extend(trailer);
+        StoredMembership { cluster, nodes, outgoing, changes }
+    }
+}
+
+impl From<StoredMembership> for Membership {
+    /// Leaves a malformed trailer in `changes`, which makes the membership invalid.
+    fn from(stored: StoredMembership) -> Membership {
+        let StoredMembership { cluster, nodes, outgoing, mut changes } = stored;
+        let trailer = changes.last().and_then(|last| parse_trailer(last));
+        if trailer.is_some() {
+            changes.pop();
+        }
+        let (format, archive_record) = trailer.unwrap_or((1, Bytes::new()));
+        Membership { cluster, nodes, outgoing, changes, format, archive_record }
+    }
 }
 
 /// Version of the encoding, which is its first byte.
 const VERSION: u8 = 1;
 
-/// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
-/// continues after this ID.
+/// Starts the trailer of a [`StoredMembership`]. Lists of nodes are sorted, so none of them continues after this ID.
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);
 
 /// First cluster format with an archive record.
@@ -112,7 +156,14 @@ impl Membership {
     pub fn new(cluster: ClusterId, mut nodes: Vec<NodeRecord>) -> Membership {
         nodes.sort_by_key(|node| node.id);
         nodes.dedup_by_key(|node| node.id);
-        Membership { cluster, nodes, outgoing: Vec::new(), changes: Vec::new() }
+        Membership {
+            cluster,
+            nodes,
+            outgoing: Vec::new(),
+            changes: Vec::new(),
+            format: 1,
+            archive_record: Bytes::new(),
+        }
     }
 
     /// Returns the voters, sorted by ID. During joint consensus, these are the new voters.
@@ -137,8 +188,7 @@ impl Membership {
         self.voters().any(|voter| voter == id) || self.outgoing.contains(&id)
     }
 
-    /// Returns whether the voters other than `id` form a majority. Otherwise that node must keep its state.
-    #[doc(hidden)]
+    /// Returns whether the voters other than `id` form a majority.
     pub fn has_majority_without(&self, id: NodeId) -> bool {
         2 * self.voters().filter(|voter| *voter != id).count() > self.voters().count()
     }
@@ -153,77 +203,45 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Returns the cluster format that applies from this membership onward. It is 1 until the cluster switches to a
-    /// newer one.
-    pub fn format(&self) -> u32 {
-        self.split_changes().1
-    }
-
     /// Returns the same membership in cluster format `format`.
     ///
     /// Leaders switch formats with [`Raft::switch_format`](crate::Raft::switch_format). Use this method only to build a
     /// log without a leader.
     #[must_use]
     pub fn with_format(self, format: u32) -> Membership {
-        let record = self.archive_record();
-        self.with_trailer(format, &record)
-    }
-
-    /// Returns the settings and the position of the group's continuous backup, which are opaque to the core. They are
-    /// kept here because every snapshot includes the membership, whatever the state machine.
-    pub fn archive_record(&self) -> Bytes {
-        let Some((NodeId(len), words)) = self.split_changes().2.split_first() else { return Bytes::new() };
-        words.iter().flat_map(|word| word.0.to_le_bytes()).take(*len as usize).collect()
+        let archive_record = if format >= ARCHIVE_FORMAT { self.archive_record } else { Bytes::new() };
+        Membership { format: format.max(1), archive_record, ..self }
     }
 
     /// Returns the same membership with another archive record, unless its cluster format has none.
     ///
     /// Leaders call [`Raft::set_archive_record`](crate::Raft::set_archive_record) instead.
     #[must_use]
-    pub fn with_archive_record(self, record: &[u8]) -> Membership {
-        let format = self.format();
-        self.with_trailer(format, record)
-    }
-
-    /// Replaces the last list in `changes`. A new field would be lost by transports that copy each known one.
-    pub(crate) fn with_trailer(mut self, format: u32, record: &[u8]) -> Membership {
-        self.changes.truncate(self.requests().len());
-        let mut trailer = Vec::from([FORMAT_MARK, NodeId(u64::from(format))]);
-        if format >= ARCHIVE_FORMAT && !record.is_empty() {
-            let word = |bytes: &[u8]| NodeId(bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)));
-            trailer.push(NodeId(record.len() as u64));
-            trailer.extend(record.chunks(size_of::<u64>()).map(word));
+    pub fn with_archive_record(mut self, record: &[u8]) -> Membership {
+        if self.format >= ARCHIVE_FORMAT {
+            self.archive_record = Bytes::copy_from_slice(record);
         }
-        self.changes.extend((format > 1).then_some(trailer));
         self
     }
 
-    /// Returns `changes` without the cluster format and the archive record.
-    pub(crate) fn requests(&self) -> &[Vec<NodeId>] {
-        self.split_changes().0
-    }
-
-    /// Returns the requests in `changes`, the cluster format, and the archive record's length followed by its words.
-    fn split_changes(&self) -> (&[Vec<NodeId>], u32, &[NodeId]) {
-        if let Some((last, requests)) = self.changes.split_last()
-            && let [FORMAT_MARK, NodeId(format), ref record @ ..] = last[..]
-            && let Ok(format) = u32::try_from(format)
-            && format > 1
-            && record.split_first().is_none_or(|(NodeId(len), words)| {
-                format >= ARCHIVE_FORMAT && len.div_ceil(size_of::<u64>() as u64) == words.len() as u64
-            })
-        {
-            return (requests, format, record);
+    /// Returns the trailer of the [`StoredMembership`], if it has one.
+    fn trailer(&self) -> Option<Vec<NodeId>> {
+        let mut trailer = Vec::from([FORMAT_MARK, NodeId(u64::from(self.format))]);
+        if !self.archive_record.is_empty() {
+            let word = |bytes: &[u8]| NodeId(bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)));
+            trailer.push(NodeId(self.archive_record.len() as u64));
+            trailer.extend(self.archive_record.chunks(size_of::<u64>()).map(word));
         }
-        (&self.changes, 1, &[])
+        (self.format > 1).then_some(trailer)
     }
 
     /// Encodes the membership for log entries and snapshots.
     ///
     /// The layout is `version u8, cluster u64, nodes u32`, then for each node `id u64, incarnation u64, role u8,
     /// addresses u32, (length u32, text)…, client address (length u32, text), metadata (length u32,
-    /// bytes)`, then `outgoing u32` and a `u64` for each. If several changes are pending, `changes
-    /// u32` follows, each with a `u32` node count and a `u64` per node. Integers are little-endian.
+    /// bytes)`, then `outgoing u32` and a `u64` for each. If several changes are pending or the format is above 1,
+    /// `lists u32` follows, each with a `u32` count and as many `u64`s: the changes, and then a list that holds the
+    /// format and the archive record. Integers are little-endian.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u8(VERSION);
@@ -241,9 +259,11 @@ impl Membership {
             put_bytes(&mut out, &node.metadata);
         }
         put_ids(&mut out, &self.outgoing);
-        if !self.changes.is_empty() {
-            out.put_u32_le(self.changes.len() as u32);
-            self.changes.iter().for_each(|change| put_ids(&mut out, change));
+        let trailer = self.trailer();
+        let lists = self.changes.len() + usize::from(trailer.is_some());
+        if lists > 0 {
+            out.put_u32_le(lists as u32);
+            self.changes.iter().chain(&trailer).for_each(|list| put_ids(&mut out, list));
         }
         out.into()
     }
@@ -257,21 +277,22 @@ impl Membership {
         if bytes.is_empty() && membership.is_valid() { Ok(membership) } else { Err(DecodeError::Membership) }
     }
 
-    /// Returns whether the lists are sorted, each old voter has a record, and there is a voter. A membership from a
-    /// peer may be invalid.
+    /// Returns whether the lists are sorted, each old voter has a record, there is a voter, and the format allows the
+    /// archive record. A membership from a peer may be invalid.
     pub(crate) fn is_valid(&self) -> bool {
         self.nodes.windows(2).all(|pair| pair[0].id < pair[1].id)
             && self.outgoing.windows(2).all(|pair| pair[0] < pair[1])
             && self.outgoing.iter().all(|id| self.node(*id).is_some())
             && self.voters().next().is_some()
             && self.are_changes_valid()
+            && self.format >= if self.archive_record.is_empty() { 1 } else { ARCHIVE_FORMAT }
     }
 
     /// Returns whether `changes` is empty or has at least two sorted lists of nodes with pending changes, without a
     /// node in two lists.
     fn are_changes_valid(&self) -> bool {
         let is_sorted = |change: &Vec<NodeId>| !change.is_empty() && change.windows(2).all(|pair| pair[0] < pair[1]);
-        let requests = self.requests();
+        let requests = &self.changes;
         let named: BTreeSet<NodeId> = requests.iter().flatten().copied().collect();
         requests.len() != 1
             && requests.iter().all(is_sorted)
@@ -296,7 +317,16 @@ fn decode(bytes: &mut Bytes) -> Option<Membership> {
             changes.push(take_ids(bytes)?);
         }
     }
-    Some(Membership { cluster, nodes, outgoing, changes })
+    Some(StoredMembership { cluster, nodes, outgoing, changes }.into())
+}
+
+/// Returns the cluster format and the archive record, or `None` if the list is not a valid trailer.
+fn parse_trailer(list: &[NodeId]) -> Option<(u32, Bytes)> {
+    let [FORMAT_MARK, NodeId(format), ref record @ ..] = *list else { return None };
+    let format = u32::try_from(format).ok().filter(|format| *format > 1)?;
+    let Some((NodeId(len), words)) = record.split_first() else { return Some((format, Bytes::new())) };
+    let is_valid = format >= ARCHIVE_FORMAT && len.div_ceil(size_of::<u64>() as u64) == words.len() as u64;
+    is_valid.then(|| (format, words.iter().flat_map(|word| word.0.to_le_bytes()).take(*len as usize).collect()))
 }
 
 fn decode_node(bytes: &mut Bytes) -> Option<NodeRecord> {

@@ -4,7 +4,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use bytes::Bytes;
 
-use crate::{Base, EntryBatch, EntryBatches, Index, Membership, NodeId, Term, side_message::SideMessage};
+use crate::{Base, EntryBatch, EntryBatches, Index, Membership, NodeId, SideMessage, Term};
 
 /// A message between two replicas in a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -156,6 +156,9 @@ pub enum Body {
         /// Outcomes of the commands.
         outcomes: Vec<Forwarded>,
     },
+    /// A message that is not part of Raft. Coracle's nodes send it [as another variant](SideMessage::to_body_for),
+    /// which earlier releases can decode, so their transports never receive this one.
+    Side(SideMessage),
 }
 
 impl Body {
@@ -171,8 +174,8 @@ impl Body {
             | Body::HeartbeatResponse { .. }
             | Body::ReadIndex { .. }
             | Body::ReadIndexResponse { .. } => true,
-            // A side message. A clock reading, for one, may have to precede a vote.
-            Body::ProposeResponse { .. } => SideMessage::from_body(self).is_some(),
+            // A clock reading, for one, may have to precede a vote. A time request is ordered like a forwarded command.
+            Body::Side(side) => *side != SideMessage::TimeRequest,
             // `TimeoutNow` has to follow the outcomes of forwarded commands, which its receiver would give up on.
             _ => false,
         }

@@ -1,15 +1,15 @@
 //! Peer messages that are not part of Raft, and their encodings.
 //!
-//! [`Body`] is released and cannot gain variants, so these messages travel in the *carrier*: a `Body` value that Raft
-//! never sends, which holds a kind and a payload. Every transport carries it unchanged. A message from version 0.1.3
-//! also has a *fallback* encoding, for peers that do not announce the carrier.
+//! Released versions cannot decode [`Body::Side`], so between nodes these messages travel in the *carrier*: a `Body`
+//! value that Raft never sends, which holds a kind and a payload. Every transport carries it unchanged. A message from
+//! version 0.1.3 also has a *fallback* encoding, for peers that do not announce the carrier.
 //!
-//! To add a message, give it a variant and an unused kind in `to_carrier` and `from_carrier`, and no fallback.
+//! To add a message, give it a variant and an unused kind in `encode` and `decode`, and no fallback.
 
 use alloc::{vec, vec::Vec};
 use core::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 
 use crate::{Body, Forwarded, GroupId, Index, LogTime, Term, Time};
 
@@ -18,18 +18,20 @@ const DISK_REPORT: u64 = 1 << 63;
 /// Marks a disk report that holds the margin. Like [`DISK_REPORT`], it exceeds every index.
 const MARGIN: u64 = 1 << 62;
 
-/// A message between two replicas of a group, or between their processes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A message outside Raft, between two replicas of a group or between their processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(from = "Encoded", into = "Encoded"))]
 pub enum SideMessage {
     /// A message for the core.
     Signal(Signal),
-    /// A leader's log time between two entries (C27).
+    /// A leader's log time between two entries.
     ClockReading(ClockReading),
-    /// Asks the leader for a time entry (C27).
+    /// Asks the leader for a time entry.
     TimeRequest,
-    /// Tells the leader that a client of the sender waits for keys to expire (C27).
+    /// Tells the leader that a client of the sender waits for keys to expire.
     AwaitingExpiry,
-    /// Asks a voter for its system time (C41).
+    /// Asks a voter for its system time.
     WallTimeRequest(WallTimeRequest),
     /// Response to `WallTimeRequest`.
     WallTimeResponse {
@@ -38,14 +40,14 @@ pub enum SideMessage {
         /// The sender's system time in milliseconds since the Unix epoch, read after the request arrived.
         unix_millis: i64,
     },
-    /// A follower's free space (C30).
+    /// A follower's free space.
     DiskReport {
         /// The measurement.
         free: FreeSpace,
         /// The sender's applied index at the time of the measurement.
         applied: Index,
     },
-    /// Stands in for the heartbeats of hibernating groups (C17). Travels in the group that is reserved for processes.
+    /// Stands in for the heartbeats of hibernating groups. Travels in the group that is reserved for processes.
     ProcessHeartbeat {
         /// Number of groups that the sender leads.
         leaderships: u64,
@@ -58,8 +60,8 @@ pub enum SideMessage {
     Unknown,
 }
 
-/// A message about hibernation (C17), leader priorities (C15) or stalled replication (C37).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A message about hibernation, leader priorities or stalled replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Signal {
     /// The last heartbeat before the leader hibernates.
     Sleep {
@@ -89,7 +91,7 @@ pub enum Signal {
 }
 
 /// A follower's claim to leadership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Standing {
     /// The follower's leader priority.
     pub priority: u8,
@@ -98,7 +100,7 @@ pub struct Standing {
 }
 
 /// A reading of a leader's clock. A later term supersedes an earlier one, whatever its time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClockReading {
     /// The leader's term.
     pub term: Term,
@@ -107,7 +109,7 @@ pub struct ClockReading {
 }
 
 /// A leader's request for a voter's system time. The response repeats it, so the leader knows the round trip.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct WallTimeRequest {
     /// The leader's term.
     pub term: Term,
@@ -116,7 +118,7 @@ pub struct WallTimeRequest {
 }
 
 /// Free disk space in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FreeSpace {
     /// Space beyond the reserve.
     Room(u64),
@@ -124,13 +126,29 @@ pub enum FreeSpace {
     Margin(u64),
 }
 
-impl SideMessage {
-    /// Encodes the message without knowing the receiver, so it prefers the fallback. See [`SideMessage::to_body_for`].
-    pub fn to_body(self) -> Body {
-        self.to_fallback().unwrap_or_else(|| self.to_carrier())
-    }
+/// A message's kind and payload. Deserializing through it checks the fields as for a carrier.
+#[cfg(feature = "serde")]
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Encoded(u64, Bytes);
 
-    /// Encodes the message for a peer, or returns `None` if that peer's version cannot receive it.
+#[cfg(feature = "serde")]
+impl From<SideMessage> for Encoded {
+    fn from(message: SideMessage) -> Encoded {
+        let (kind, payload) = message.encode();
+        Encoded(kind, payload)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl From<Encoded> for SideMessage {
+    fn from(Encoded(kind, payload): Encoded) -> SideMessage {
+        SideMessage::decode(kind, &payload).unwrap_or(SideMessage::Unknown)
+    }
+}
+
+impl SideMessage {
+    /// Encodes the message for a peer, or returns `None` if that peer's version cannot receive it. A peer announces in
+    /// its hello whether it accepts the [carrier](SideMessage::to_carrier).
     pub fn to_body_for(self, has_carrier: bool) -> Option<Body> {
         if has_carrier { Some(self.to_carrier()) } else { self.to_fallback() }
     }
@@ -139,6 +157,7 @@ impl SideMessage {
     #[inline]
     pub fn from_body(body: &Body) -> Option<SideMessage> {
         match *body {
+            Body::Side(message) => Some(message),
             // Read requests are numbered from 1.
             Body::ReadIndexResponse { nonce, sequence: 0, index } => {
                 Signal::from_fallback(nonce, index).map(SideMessage::Signal)
@@ -147,7 +166,7 @@ impl SideMessage {
             Body::ProposeResponse { nonce, sequence, ref outcomes } => match outcomes[..] {
                 // Forwarded commands are numbered from 1, too.
                 [Forwarded::Applied { index: Index::ZERO, ref reply }] if sequence == 0 => {
-                    Some(SideMessage::from_carrier(nonce, reply).unwrap_or(SideMessage::Unknown))
+                    Some(SideMessage::decode(nonce, reply).unwrap_or(SideMessage::Unknown))
                 }
                 [] if nonce & DISK_REPORT == 0 => {
                     let time = LogTime::from_millis(sequence);
@@ -176,7 +195,15 @@ impl SideMessage {
         }
     }
 
-    fn to_carrier(self) -> Body {
+    /// Encodes the message as a [`Body::ProposeResponse`] that command forwarding never sends.
+    pub fn to_carrier(self) -> Body {
+        let (kind, reply) = self.encode();
+        let outcomes = vec![Forwarded::Applied { index: Index::ZERO, reply }];
+        Body::ProposeResponse { nonce: kind, sequence: 0, outcomes }
+    }
+
+    /// Returns the kind and the payload.
+    fn encode(self) -> (u64, Bytes) {
         let (kind, fields): (u64, &[u64]) = match self {
             SideMessage::Unknown => (0, &[]),
             SideMessage::Signal(Signal::Sleep { round, commit }) => (1, &[round, commit.0]),
@@ -197,16 +224,11 @@ impl SideMessage {
                 (15, &[request.term.0, request.sent_at.0, unix_millis.cast_unsigned()])
             }
         };
-        let reply = fields.iter().flat_map(|field| field.to_le_bytes()).collect();
-        Body::ProposeResponse {
-            nonce: kind,
-            sequence: 0,
-            outcomes: vec![Forwarded::Applied { index: Index::ZERO, reply }],
-        }
+        (kind, fields.iter().flat_map(|field| field.to_le_bytes()).collect())
     }
 
     /// Ignores the payload after the known fields, so that a kind can gain more.
-    fn from_carrier(kind: u64, mut payload: &[u8]) -> Option<SideMessage> {
+    fn decode(kind: u64, mut payload: &[u8]) -> Option<SideMessage> {
         let mut next = || payload.try_get_u64_le().ok();
         let index = |number| Some(Index(number)).filter(|index| *index <= Index::MAX);
         let term = |number| Some(Term(number)).filter(|term| *term <= Term::MAX);
@@ -257,7 +279,7 @@ impl SideMessage {
 
 impl Signal {
     pub(crate) fn to_body(self) -> Body {
-        SideMessage::Signal(self).to_body()
+        Body::Side(SideMessage::Signal(self))
     }
 
     fn to_fallback(self) -> Option<Body> {
@@ -296,8 +318,6 @@ impl Standing {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     fn read_response(nonce: u64, index: Option<u64>) -> Body {
@@ -345,7 +365,6 @@ mod tests {
             Body::Heartbeat { round: 100, leader_commit: Index(9) },
             Body::ReadIndex { nonce: 100, sequence: 0 },
         ];
-        assert_eq!(each_kind(9, 100).map(SideMessage::to_body), released);
         assert_eq!(each_kind(9, 100).map(|message| message.to_body_for(false)), released.map(Some));
     }
 
@@ -357,7 +376,7 @@ mod tests {
             (SideMessage::WallTimeRequest(request), carrier(14, &[9, 100])),
             (SideMessage::WallTimeResponse { request, unix_millis: -1 }, carrier(15, &[9, 100, u64::MAX])),
         ] {
-            assert_eq!((SideMessage::from_body(&body), message.to_body()), (Some(message), body));
+            assert_eq!((SideMessage::from_body(&body), message.to_carrier()), (Some(message), body));
             assert_eq!(message.to_body_for(false), None);
         }
     }
@@ -386,7 +405,7 @@ mod tests {
                 let is_for_process =
                     matches!(message, SideMessage::ProcessHeartbeat { .. } | SideMessage::GroupStopped(_));
                 let decode = if is_for_process { SideMessage::from_process_body } else { SideMessage::from_body };
-                assert_eq!(decode(&message.to_body()), Some(message));
+                assert_eq!(decode(&message.to_fallback().unwrap()), Some(message));
                 assert_eq!(decode(&message.to_carrier()), Some(message));
             }
         }
@@ -435,7 +454,7 @@ mod tests {
             (SideMessage::Signal(Signal::AwaitingEntries { acknowledged: Index(9) }), carrier(12, &[9])),
         ] {
             assert_eq!(SideMessage::from_body(&body), Some(message));
-            assert_eq!(message.to_body(), body);
+            assert_eq!(message.to_carrier(), body);
             assert_eq!(message.to_body_for(false), None);
         }
     }

@@ -279,7 +279,8 @@ fn number(source: &mut Source<'_>) -> u64 {
 fn some_message(source: &mut Source<'_>) -> Message {
     let from = NodeId([2, 3, 4, 1][source.below(4)]);
     let term = Term(number(source));
-    Message { from, to: NodeId(1), term, body: some_body(source) }
+    let body = some_body(source);
+    Message { from, to: NodeId(1), term, body: coracle_core::SideMessage::from_body(&body).map_or(body, Body::Side) }
 }
 
 fn some_body(source: &mut Source<'_>) -> Body {

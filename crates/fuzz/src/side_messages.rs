@@ -1,7 +1,7 @@
 //! The carrier for peer messages that are not part of Raft.
 
 use bytes::Bytes;
-use coracle_core::{Body, Forwarded, Index, internal::SideMessage};
+use coracle_core::{Body, Forwarded, Index, SideMessage};
 use coracle_transport::check_message;
 
 use crate::{peers::some_frame, source::Source};
@@ -13,7 +13,7 @@ pub(crate) fn carrier(data: &[u8]) {
     let outcomes = vec![Forwarded::Applied { index: Index::ZERO, reply: Bytes::copy_from_slice(source.rest()) }];
     let body = Body::ProposeResponse { nonce, sequence: 0, outcomes };
     let message = SideMessage::from_body(&body).expect("a carrier is never taken for a Raft message");
-    let again = message.to_body_for(true).expect("every message has a carrier");
+    let again = message.to_carrier();
     assert_eq!(SideMessage::from_body(&again), Some(message));
     assert_eq!(SideMessage::from_process_body(&again), Some(message));
     assert_eq!(check_message(&some_frame(again).message), Ok(()));

@@ -16,6 +16,7 @@ pub(crate) fn some_identity(engine: &str) -> Identity {
         engine: engine.to_owned(),
         cluster_name: "c".to_owned(),
         clusters: BTreeMap::from([(GroupId(1), ClusterId(9)), (GroupId(2), ClusterId(8))]),
+        format: 1,
     }
 }
 

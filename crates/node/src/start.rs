@@ -91,9 +91,8 @@ impl Group {
         Background { state: state.clone(), transport: transport.clone(), inbox: inbox.clone(), status: status.clone() }
     }
 
-    /// Stops the node without a leadership transfer or a flush. `TestCluster::crash` also cuts off its disk and
-    /// network.
-    #[doc(hidden)]
+    /// Stops the node without a leadership transfer or a flush, to test recovery. `TestCluster::crash` also cuts off
+    /// its disk and network.
     pub fn crash(&self) {
         self.shared.inbox.crash();
     }
@@ -220,7 +219,7 @@ async fn read_deletion(
     resources: &Resources,
     group: GroupId,
 ) -> Result<Option<Deletion>, StartError> {
-    if resources.identity.cluster(group).is_none() && resources.identity.len() > RECORDED_GROUPS_MAX {
+    if resources.identity.cluster(group).is_none() && resources.identity.len() >= RECORDED_GROUPS_MAX {
         let what = format!("too many groups: a store records at most {RECORDED_GROUPS_MAX}, including deleted ones");
         return Err(Configuration::Invalid { what }.into());
     }

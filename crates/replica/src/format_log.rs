@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{EntryBatch, GroupId, Index, LogRead, Membership};
+use coracle_core::{EntryBatch, GroupId, Index, LogRead};
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
 
 use crate::store_format::StoreFormat;
@@ -31,7 +31,7 @@ impl FormatLog {
 /// Returns the latest cluster format in a batch.
 fn format_of(batch: &LogBatch) -> u32 {
     let runs = batch.entries.iter().chain(&batch.repaired).map(EntryBatch::format);
-    let base = batch.base.as_ref().and_then(|base| base.membership.as_ref()).map(Membership::format);
+    let base = batch.base.as_ref().and_then(|base| base.membership.as_ref()).map(|membership| membership.format);
     runs.chain(base).max().unwrap_or(1)
 }
 
@@ -68,7 +68,7 @@ impl std::fmt::Debug for FormatLog {
 mod tests {
     use std::io;
 
-    use coracle_core::{Base, Entry, EntryBatches, EntryKind, NodeId, Term};
+    use coracle_core::{Base, Entry, EntryBatches, EntryKind, Membership, NodeId, Term};
     use parking_lot::Mutex;
 
     use super::*;

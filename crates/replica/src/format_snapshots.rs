@@ -92,7 +92,7 @@ impl SnapshotWriter for Writer {
     }
 
     fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<(), StorageError> {
-        self.format.raise_to(meta.membership.format())?;
+        self.format.raise_to(meta.membership.format)?;
         self.writer.commit(meta)
     }
 }

@@ -255,7 +255,7 @@ pub fn with_format_max(record: NodeRecord, format_max: u32) -> NodeRecord {
 /// Returns a refusal if the node that sent `record` does not support the cluster's format.
 pub fn unsupported(membership: &Membership, record: &NodeRecord) -> Option<JoinRefusal> {
     let supported = <[u8; 4]>::try_from(&record.metadata[..]).map_or(1, u32::from_le_bytes).max(1);
-    let format = membership.format();
+    let format = membership.format;
     (supported < format).then(|| JoinRefusal::Membership {
         why: format!(
             "the node supports cluster format {supported}, but the cluster requires {format}: use a newer version"

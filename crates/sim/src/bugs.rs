@@ -4,7 +4,7 @@ mod tamper;
 
 use std::{fmt, str::FromStr};
 
-use coracle_core::Bug as CoreBug;
+use coracle_core::internal::Bug as CoreBug;
 
 pub(crate) use self::tamper::{tamper, wrap_level, wrap_machine, wrap_message, wrap_store, wrap_watch};
 use crate::Nodes;

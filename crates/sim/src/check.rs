@@ -85,7 +85,7 @@ impl Ghost {
     /// Returns the cluster format at `index`.
     pub(crate) fn format_at(&self, index: Index) -> u32 {
         let found = self.memberships.iter().rev().find(|(at, _)| *at <= index);
-        found.map_or(1, |(_, membership)| membership.format())
+        found.map_or(1, |(_, membership)| membership.format)
     }
 
     /// Returns the committed entry at `index`, with its term.

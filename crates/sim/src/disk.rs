@@ -56,8 +56,9 @@ impl Disk {
             engine: "sim".into(),
             cluster_name: "sim".into(),
             clusters: BTreeMap::from([(GROUP, ClusterId(0))]),
+            format: 1,
         };
-        founded.memberships.iter().for_each(|(_, membership)| identity.raise_format(membership.format()));
+        founded.memberships.iter().for_each(|(_, membership)| identity.raise_format(membership.format));
         let injector = Arc::new(FaultInjector::default());
         Disk {
             log: Arc::new(SimLog::founded(founded, injector.clone())),
@@ -70,7 +71,7 @@ impl Disk {
 
     /// Returns the cluster format that a build has to support to open the disk.
     pub(crate) fn format(&self) -> u32 {
-        self.identity.lock().as_ref().map_or(1, Identity::format)
+        self.identity.lock().as_ref().map_or(1, |identity| identity.format)
     }
 
     /// Returns the log as nodes write it.

@@ -6,7 +6,7 @@ mod setting;
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use coracle_core::{Bug as CoreBug, Rng, Time};
+use coracle_core::{Rng, Time, internal::Bug as CoreBug};
 
 pub use self::minimise::Minimised;
 use self::setting::{Read, Setting, Settings};

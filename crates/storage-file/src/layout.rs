@@ -170,6 +170,7 @@ mod tests {
             engine: engine.to_owned(),
             cluster_name: "c".to_owned(),
             clusters: Default::default(),
+            format: 1,
         }
     }
 

@@ -94,7 +94,7 @@ impl RedisIdentity {
         commands.set(&self.key, FIELD, codec::seal(FIELD, identity)?);
         commands.unlink(&self.clusters_key, KeyType::Hash);
         self.server.write(&self.lane, commands)?;
-        *has_many_groups = identity.groups().count() >= SEPARATE_GROUPS_MIN;
+        *has_many_groups = identity.clusters.len() >= SEPARATE_GROUPS_MIN;
         Ok(())
     }
 

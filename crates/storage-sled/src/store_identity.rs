@@ -45,7 +45,7 @@ impl SledIdentity {
         self.engine.tree(MARK)?;
         self.engine.sync()?;
         self.file.update(|stored| {
-            let mut identity = stored.filter(|identity| identity.format() < FORMAT)?;
+            let mut identity = stored.filter(|identity| identity.format < FORMAT)?;
             tracing::warn!(
                 place = self.engine.place(),
                 "a committed write needs an oversized row; versions before 0.1.4 can no longer open this store"

@@ -64,6 +64,8 @@ pub fn open<T: DeserializeOwned>(name: &[u8], bytes: &[u8]) -> std::result::Resu
 
 #[cfg(test)]
 mod tests {
+    use coracle_core::{Base, Index, Membership, NodeId, Term};
+
     use super::*;
 
     #[test]
@@ -73,6 +75,30 @@ mod tests {
         assert_eq!(out[..1], [2]);
         assert_eq!(out[HEADER..], [7, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0]);
         assert_eq!(open::<(u64, Option<u16>)>(b"n", &out), Ok((7, Some(1))));
+    }
+
+    /// Stores save a `Base` through serde. Version 0.1.4 has produced these bytes.
+    #[test]
+    fn c26_base_keeps_its_released_encoding() {
+        let voter = Membership::of_voters([NodeId(1)]);
+        let changing = Membership { changes: vec![vec![NodeId(2)], vec![NodeId(3)]], ..voter.clone() };
+        // Everything before the membership's changes.
+        let head = "0900000000000000020000000000000004000000000000000100000000000000000100000000000000010000000000\
+                    00000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000";
+        let changes = "01000000000000000200000000000000 01000000000000000300000000000000";
+        let trailer = "0200000000000000ffffffffffffffff1300000000000000";
+        for (membership, lists) in [
+            (voter.clone(), "0000000000000000".to_owned()),
+            (voter.with_format(19), format!("0100000000000000 {trailer}")),
+            (changing.with_format(19), format!("0300000000000000 {changes} {trailer}")),
+        ] {
+            let base =
+                Base { index: Index(9), term: Term(2), membership_index: Index(4), membership: Some(membership) };
+            let mut out = Vec::new();
+            seal(b"n", &base, &mut out).unwrap();
+            assert_eq!(hex::encode(&out[HEADER..]), format!("{head}{lists}").replace(' ', ""));
+            assert_eq!(open(b"n", &out), Ok(base));
+        }
     }
 
     #[test]

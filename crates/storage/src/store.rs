@@ -42,34 +42,20 @@ pub struct Identity {
     pub engine: String,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Cluster ID of each bootstrapped group; groups are bootstrapped independently. The last entry may encode the
-    /// cluster format; use [`Identity::format`] to read it.
+    /// Cluster ID of each bootstrapped group; groups are bootstrapped independently.
     pub clusters: BTreeMap<GroupId, ClusterId>,
+    /// The highest cluster format that the store may contain. It is 1 until a group switches to a newer format.
+    pub format: u32,
 }
 
-/// Key of the cluster format in [`Identity::clusters`]. Real groups have lower numbers.
-const FORMAT_KEY: GroupId = GroupId(u64::MAX);
 /// Separates the engine's name from the cluster format in a stored identity.
 const FORMAT_SEPARATOR: &str = " with cluster format ";
 
 impl Identity {
-    /// Returns the highest cluster format that the store may contain. It is 1 until a group switches to a newer format.
-    pub fn format(&self) -> u32 {
-        self.clusters.get(&FORMAT_KEY).and_then(|format| u32::try_from(format.0).ok()).unwrap_or(1)
-    }
-
     /// Raises the cluster format that the store may contain. A lower value has no effect. Once the identity is
     /// [stored](Store::set_identity), versions that do not support the format refuse to open the store.
     pub fn raise_format(&mut self, format: u32) {
-        if format > self.format() {
-            self.clusters.insert(FORMAT_KEY, ClusterId(u64::from(format)));
-        }
-    }
-
-    /// Returns each bootstrapped group with its cluster ID, in ascending order and without the entry that encodes the
-    /// cluster format.
-    pub fn groups(&self) -> impl Iterator<Item = (GroupId, ClusterId)> + '_ {
-        self.clusters.range(..FORMAT_KEY).map(|(group, cluster)| (*group, *cluster))
+        self.format = self.format.max(format);
     }
 }
 
@@ -87,9 +73,8 @@ pub(crate) struct StoredIdentity {
 
 impl From<Identity> for StoredIdentity {
     fn from(identity: Identity) -> StoredIdentity {
-        let format = identity.format();
-        let Identity { node, incarnation, mut engine, cluster_name, mut clusters } = identity;
-        if clusters.remove(&FORMAT_KEY).is_some() {
+        let Identity { node, incarnation, mut engine, cluster_name, clusters, format } = identity;
+        if format > 1 {
             engine = format!("{engine}{FORMAT_SEPARATOR}{format}");
         }
         StoredIdentity { node, incarnation, engine, cluster_name, clusters }
@@ -98,13 +83,10 @@ impl From<Identity> for StoredIdentity {
 
 impl From<StoredIdentity> for Identity {
     fn from(stored: StoredIdentity) -> Identity {
-        let StoredIdentity { node, incarnation, engine, cluster_name, mut clusters } = stored;
-        clusters.remove(&FORMAT_KEY);
+        let StoredIdentity { node, incarnation, engine, cluster_name, clusters } = stored;
         let raised = engine.split_once(FORMAT_SEPARATOR).and_then(|(name, format)| Some((name, format.parse().ok()?)));
         let (engine, format) = raised.unwrap_or((engine.as_str(), 1));
-        let mut identity = Identity { node, incarnation, engine: engine.to_owned(), cluster_name, clusters };
-        identity.raise_format(format);
-        identity
+        Identity { node, incarnation, engine: engine.to_owned(), cluster_name, clusters, format: format.max(1) }
     }
 }
 

@@ -1,9 +1,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use coracle_core::{
-    AppendResult, Base, Body, ClusterId, Entry, EntryBatch, Forwarded, GroupId, Incarnation, Index, InstallSnapshot,
-    LogTime, Membership, Message, NodeId, SnapshotMeta, Term,
-    internal::{ClockReading, FreeSpace, SideMessage, Signal, Standing},
+    AppendResult, Base, Body, ClockReading, ClusterId, Entry, EntryBatch, Forwarded, FreeSpace, GroupId, Incarnation,
+    Index, InstallSnapshot, LogTime, Membership, Message, NodeId, SideMessage, Signal, SnapshotMeta, Standing, Term,
 };
 use coracle_transport::{
     GroupHello, Hello, Introduction,
@@ -197,6 +196,32 @@ fn frames_have_their_golden_bytes() {
         assert_eq!(hex::encode(&bytes), whole, "{:?}", frame.message.body);
         assert_eq!(decode_frame(&bytes[LENGTH_LEN + 1..]).unwrap(), frame);
     }
+}
+
+/// Version 0.1.4 has produced these bytes. A store may use the form with field names.
+#[test]
+fn c26_membership_keeps_its_released_serde_forms() {
+    let changes = vec![vec![NodeId(2)], vec![NodeId(3)]];
+    let membership = Some(Membership { changes, ..Membership::of_voters([NodeId(1)]) }.with_format(19));
+    let base = Base { index: Index(9), term: Term(2), membership_index: Index(4), membership };
+    let positional = "9409020494009196010090a0a5566f746572c40090939102910392cfffffffffffffffff13";
+    let named = "84a5696e64657809a47465726d02b06d656d626572736869705f696e64657804aa6d656d6265727368697084a7636c75\
+                 7374657200a56e6f6465739186a2696401ab696e6361726e6174696f6e00a961646472657373657390ae636c69656e74\
+                 5f61646472657373a0a4726f6c65a5566f746572a86d65746164617461c400a86f7574676f696e6790a76368616e6765\
+                 73939102910392cfffffffffffffffff13";
+    for (encoded, released) in [(rmp_serde::to_vec(&base), positional), (rmp_serde::to_vec_named(&base), named)] {
+        assert_eq!(hex::encode(encoded.unwrap()), released);
+        assert_eq!(rmp_serde::from_slice::<Base>(&hex::decode(released).unwrap()).unwrap(), base);
+    }
+}
+
+/// Other drivers of the core serialize the messages that it outputs.
+#[test]
+fn side_message_passes_through_serde_with_its_fields_checked() {
+    let sleep = |commit| Body::Side(SideMessage::Signal(Signal::Sleep { round: 5, commit: Index(commit) }));
+    let passed = |body| decode_frame(&encoded(&frame(body))[LENGTH_LEN + 1..]).unwrap().message.body;
+    assert_eq!(passed(sleep(9)), sleep(9));
+    assert_eq!(passed(sleep(u64::MAX)), Body::Side(SideMessage::Unknown));
 }
 
 #[test]

@@ -124,7 +124,7 @@ async fn c40_held_format_is_archived_without_a_record_and_adopted_afterwards() {
             cluster.restart(index).await;
         }
         count(&cluster.node(0), 15).await;
-        assert_eq!(cluster.node(0).group().raft_status().membership.archive_record().is_empty(), format == 19);
+        assert_eq!(cluster.node(0).group().raft_status().membership.archive_record.is_empty(), format == 19);
         assert_eq!(cluster.node(0).enable_archive().await.is_err(), format == 19);
     }
     sleep(20 * SECOND).await;

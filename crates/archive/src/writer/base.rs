@@ -118,9 +118,8 @@ impl Leader<'_> {
     }
 
     async fn open_snapshot(&self) -> Result<(Index, Head, Source), Failure> {
-        let head = |term: Term, members: &Membership| {
-            Head::new(self.handle.machine(), members.cluster, term, members.format())
-        };
+        let head =
+            |term: Term, members: &Membership| Head::new(self.handle.machine(), members.cluster, term, members.format);
         match self.handle.pin().await? {
             Pinned::View { index, term, membership, mut source } => {
                 Ok((index, head(term, &membership), Box::new(move |bytes| Ok(source.read(bytes)?))))

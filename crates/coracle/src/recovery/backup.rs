@@ -156,7 +156,7 @@ impl Backup {
         let index = meta.last_included_index;
         let term = meta.last_included_term;
         let membership = &meta.membership;
-        let origin = Origin { cluster: membership.cluster, index, term, format: membership.format() };
+        let origin = Origin { cluster: membership.cluster, index, term, format: membership.format };
         let mut encoder = Encoder::default();
         let header = Header { machine, origin: Some(origin) };
         let head = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };

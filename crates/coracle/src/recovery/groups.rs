@@ -170,7 +170,7 @@ impl Recovery {
         let mut groups = Vec::new();
         let store = &target.store;
         let log = target.store.log();
-        for (group, cluster) in store.identity()?.iter().flat_map(|identity| identity.groups()) {
+        for (group, cluster) in store.identity()?.into_iter().flat_map(|identity| identity.clusters) {
             let Ok(_stopped) = reserve(target, group) else { continue };
             let found = log.recover(group, 0)?;
             if found.last_index > Index::ZERO {
@@ -308,7 +308,7 @@ impl Recovery {
             && let Some((store, lost)) = open_to_recover(url, options)?
         {
             let target = target(store, url.to_string())?;
-            self.lost = lost.map(|lost| (lost, target.identity.groups().map(|(_, cluster)| cluster).collect()));
+            self.lost = lost.map(|lost| (lost, target.identity.clusters.values().copied().collect()));
             self.target = Some(target);
         }
         Ok(())
@@ -342,6 +342,6 @@ impl fmt::Debug for Recovery {
 
 fn target(store: Arc<dyn Store>, place: String) -> Result<Target, RecoveryError> {
     let Some(identity) = store.identity()? else { return new_target(store, place) };
-    check_format(identity.format())?;
+    check_format(identity.format)?;
     Ok(Target { store, identity, is_new: false, holds_state: false, process: None, issued: Index::ZERO, place })
 }

@@ -63,10 +63,10 @@ impl Target {
     /// too, so an interruption leaves neither an empty cluster nor a half-converted one running.
     pub(super) fn record_cluster(&mut self, group: GroupId, membership: &Membership) -> Result<(), RecoveryError> {
         let cluster = membership.cluster;
-        let format = membership.format();
+        let format = membership.format;
         if let Some(process) = &self.process {
             process.record_cluster(group, cluster, format).map_err(BuildError::from)?;
-        } else if self.is_new || format > self.identity.format() {
+        } else if self.is_new || format > self.identity.format {
             let mut identity = self.store.identity()?.unwrap_or_else(|| self.identity.clone());
             identity.raise_format(format);
             identity.clusters.insert(group, cluster);

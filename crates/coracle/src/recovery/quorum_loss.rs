@@ -131,9 +131,10 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
 
     let link = Link::of(&*machine);
     let may_skip = link.as_ref().is_some_and(|link| !link.options().skips.is_empty());
-    let format = memberships(&found).map(Membership::format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
+    let format =
+        memberships(&found).map(|membership| membership.format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
     // Without its parent, every later restore would have to ask which of the two clusters is meant.
-    let record = former.as_ref().and_then(|former| ArchiveRecord::read(&former.archive_record()).successor(end));
+    let record = former.as_ref().and_then(|former| ArchiveRecord::read(&former.archive_record).successor(end));
     let record = record.map(|record| record.to_bytes()).unwrap_or_default();
     let membership = target.new_membership(format.unwrap_or(1))?.with_archive_record(&record);
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
@@ -185,7 +186,7 @@ pub(super) fn clear_lost_writes(target: &Target) -> Result<(), RecoveryError> {
     if lost_writes::find(store)?.is_none() {
         return Ok(());
     }
-    for (group, _) in store.identity()?.iter().flat_map(|identity| identity.groups()) {
+    for group in store.identity()?.into_iter().flat_map(|identity| identity.clusters.into_keys()) {
         let found = store.log().recover(group, 0)?;
         if memberships(&found).any(|it| !matches!(&it.nodes[..], [only] if only.id == target.identity.node)) {
             return Ok(());

@@ -181,6 +181,7 @@ pub(super) fn new_target(store: Arc<dyn Store>, place: String) -> Result<Target,
         engine: store.engine().to_owned(),
         cluster_name: String::new(),
         clusters: [].into(),
+        format: 1,
     };
     Ok(Target { store, identity, is_new: true, holds_state: false, process: None, issued: Index::ZERO, place })
 }

@@ -46,8 +46,8 @@ impl StoppedNode {
         let options = StoreOptions { is_for_backup: true, ..*options };
         let (store, lost) = open_to_recover(url, &options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
-        check_format(identity.format())?;
-        if !identity.clusters.contains_key(&GROUP) && identity.groups().next().is_some() {
+        check_format(identity.format)?;
+        if !identity.clusters.contains_key(&GROUP) && !identity.clusters.is_empty() {
             return Err(RecoveryError::OtherGroups { place: place() });
         }
         if let Some(machine) = crate::stored_machine::find_custom(&*store, GROUP)? {
@@ -69,7 +69,7 @@ impl StoppedNode {
     /// Returns whether the store holds groups other than group 1, which a backup omits.
     #[doc(hidden)]
     pub fn has_other_groups(&self) -> bool {
-        self.identity.groups().any(|(group, _)| group != GROUP)
+        self.identity.clusters.keys().any(|group| *group != GROUP)
     }
 
     /// Returns why the node has withdrawn from its cluster, if that outlasts a restart. It then serves only backups.

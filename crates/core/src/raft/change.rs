@@ -79,7 +79,7 @@ impl Membership {
     /// Returns the pending requests together with a new one for the nodes `named`. Earlier requests for one of these
     /// nodes are merged with it.
     fn requests_with(&self, named: Vec<NodeId>) -> Vec<Vec<NodeId>> {
-        let before = if self.requests().is_empty() { [self.pending_nodes()].into() } else { self.requests().to_vec() };
+        let before = if self.changes.is_empty() { [self.pending_nodes()].into() } else { self.changes.clone() };
         let is_independent = |request: &Vec<NodeId>| request.iter().all(|id| named.binary_search(id).is_err());
         let (mut requests, related): (Vec<_>, Vec<_>) = before.into_iter().partition(is_independent);
         let mut merged: Vec<NodeId> = related.into_iter().flatten().chain(named).collect();
@@ -92,8 +92,7 @@ impl Membership {
     /// Removes the nodes without a pending change from `changes`. If only one request is left, `changes` has to be
     /// empty.
     fn drop_finished_requests(&mut self) {
-        let mut changes = self.requests().to_vec();
-        self.changes.clear();
+        let mut changes = core::mem::take(&mut self.changes);
         for change in &mut changes {
             change.retain(|id| self.node(*id).is_some_and(|node| node.role.is_pending()));
         }
@@ -110,7 +109,7 @@ impl Membership {
 
     /// Returns the nodes of the request that contains `id`. Their changes succeed or fail together.
     fn request_of(&self, id: NodeId) -> Vec<NodeId> {
-        self.requests().iter().find(|change| change.contains(&id)).cloned().unwrap_or_else(|| self.pending_nodes())
+        self.changes.iter().find(|change| change.contains(&id)).cloned().unwrap_or_else(|| self.pending_nodes())
     }
 
     /// Returns whether a change is pending.
@@ -190,7 +189,7 @@ impl Raft {
         self.now = self.now.max(now);
         let RoleState::Leader(leader) = &self.role else { return false };
         let membership = self.log.membership().1;
-        if format <= membership.format() || self.persistence.is_full || self.is_change_blocked(leader) {
+        if format <= membership.format || self.persistence.is_full || self.is_change_blocked(leader) {
             return false;
         }
         self.append_membership(membership.clone().with_format(format), None);
@@ -203,7 +202,7 @@ impl Raft {
         self.wake(now);
         let RoleState::Leader(leader) = &self.role else { return None };
         let membership = self.log.membership().1;
-        if membership.format() < ARCHIVE_FORMAT || self.persistence.is_full || self.is_change_blocked(leader) {
+        if membership.format < ARCHIVE_FORMAT || self.persistence.is_full || self.is_change_blocked(leader) {
             return None;
         }
         self.append_exact_membership(membership.clone().with_archive_record(record), None);
@@ -213,8 +212,9 @@ impl Raft {
     /// Appends a membership with the current archive record. The cluster format never falls.
     fn append_membership(&mut self, membership: Membership, proposal: Option<ProposalId>) {
         let current = self.log.membership().1;
-        let format = membership.format().max(current.format());
-        self.append_exact_membership(membership.with_trailer(format, &current.archive_record()), proposal);
+        let format = membership.format.max(current.format);
+        let archive_record = current.archive_record.clone();
+        self.append_exact_membership(Membership { format, archive_record, ..membership }, proposal);
     }
 
     /// Appends a membership, which is in force immediately.

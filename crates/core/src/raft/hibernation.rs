@@ -125,7 +125,7 @@ impl Raft {
 
     /// Returns whether all members understand signals.
     pub(super) fn may_signal(&self) -> bool {
-        self.log.membership().1.format() >= HIBERNATION_FORMAT
+        self.log.membership().1.format >= HIBERNATION_FORMAT
     }
 
     /// Campaigns without another full election timeout, since the driver has already waited for the leader's process.

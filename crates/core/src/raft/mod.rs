@@ -198,7 +198,7 @@ impl Raft {
             hibernation: Hibernation::default(),
             is_rejoining: hard_state.is_rejoining(),
             reported_membership: log.membership_at(commit_index).0,
-            reported_format: log.membership_at(commit_index).1.format(),
+            reported_format: log.membership_at(commit_index).1.format,
             role: RoleState::Follower,
             election_deadline,
             leaderless_terms: 0,
@@ -343,7 +343,7 @@ impl Raft {
     #[inline(never)]
     fn handle_other_message(&mut self, mut message: Message) {
         self.outputs.dirty = Dirty::Everything;
-        if let Some(SideMessage::Signal(signal)) = SideMessage::from_body(&message.body) {
+        if let Body::Side(SideMessage::Signal(signal)) = message.body {
             return self.on_signal(message.from, message.term, signal);
         }
         self.note_campaign(&message);
@@ -413,8 +413,8 @@ impl Raft {
             // Handled before the terms were compared.
             Body::PreVote { .. } | Body::PreVoteResponse { .. } => {}
             Body::FetchEntries { .. } | Body::FetchEntriesResponse { .. } => {}
-            // The replica crate handles forwarded commands. The core only compares the terms.
-            Body::Propose { .. } | Body::ProposeResponse { .. } => {}
+            // The replica crate handles these. The core only compares the terms.
+            Body::Propose { .. } | Body::ProposeResponse { .. } | Body::Side(_) => {}
             Body::AppendEntries { .. }
             | Body::AppendEntriesResponse { .. }
             | Body::Heartbeat { .. }
@@ -556,12 +556,11 @@ impl Raft {
 
     /// Returns the cluster format in effect at `index`, which must be in the retained log. All replicas agree on it.
     pub fn format_at(&self, index: Index) -> u32 {
-        self.log.membership_at(index).1.format()
+        self.log.membership_at(index).1.format
     }
 
-    /// Overrides the highest supported cluster format, [`FORMAT_MAX`](crate::FORMAT_MAX) by default. Intended for
-    /// testing format switches.
-    #[doc(hidden)]
+    /// Overrides the highest supported cluster format, [`FORMAT_MAX`](crate::FORMAT_MAX) by default. The replica
+    /// then rejects memberships of later formats, as an older version would.
     pub fn set_format_max(&mut self, format: u32) {
         self.log.format_max = format;
     }

@@ -153,7 +153,7 @@ impl Raft {
         }
         let (index, membership) = self.log.membership_at(self.commit_index);
         if index > self.reported_membership {
-            let format = membership.format();
+            let format = membership.format;
             self.reported_membership = index;
             self.outputs.events.push(Event::MembershipCommitted { index });
             if format > self.reported_format {

@@ -91,14 +91,14 @@ impl Raft {
 
     /// Returns the [time resolution](crate::ClusterFormat::time_resolution) for the next command.
     pub fn time_resolution(&self) -> Duration {
-        resolution_in(self.log.membership().1.format())
+        resolution_in(self.log.membership().1.format)
     }
 
     fn append_time_entry(&mut self, now: Time, entry: Entry, first_format: u32) -> Option<Index> {
         self.now = self.now.max(now);
         let is_ready =
             self.is_leader() && !self.is_transferring() && !self.is_standing_in() && !self.persistence.is_full;
-        if !is_ready || self.log.membership().1.format() < first_format {
+        if !is_ready || self.log.membership().1.format < first_format {
             return None;
         }
         let index = self.log.last_index().next();

@@ -79,7 +79,7 @@ pub struct Status {
 impl Status {
     /// Returns the cluster format in effect at the end of the log. It is committed along with the membership.
     pub fn format(&self) -> u32 {
-        self.membership.format()
+        self.membership.format
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_core::{
     ClusterId, DecodeError, Entry, EntryBatch, EntryKind, Incarnation, Index, MemberRole, Membership, NodeId,
-    NodeRecord, Term, decode_runs, encode_runs, encoded_len, salvage_run,
+    NodeRecord, Term, decode_runs, encode_runs, encoded_len, internal::StoredMembership, salvage_run,
 };
 use proptest::prelude::*;
 
@@ -42,20 +42,30 @@ fn two_changes() -> Membership {
 
 /// Repeats the check of version 0.1.0, in which `changes` contained only requests.
 fn is_read_by_version_0_1_0(membership: &Membership) -> bool {
-    let changes = &membership.changes;
+    let changes = StoredMembership::from(membership.clone()).changes;
     let is_sorted = |change: &Vec<NodeId>| !change.is_empty() && change.windows(2).all(|pair| pair[0] < pair[1]);
     changes.len() != 1 && changes.iter().all(is_sorted)
+}
+
+/// Version 0.1.4 has produced these bytes.
+#[test]
+fn c26_format_keeps_its_released_encoding() {
+    let membership = Membership::of_voters([NodeId(1)]).with_format(19);
+    let released = "01000000000000000001000000010000000000000000000000000000000000000000000000000000000000000000\
+                    0100000002000000ffffffffffffffff1300000000000000";
+    assert_eq!(hex::encode(membership.encode()), released);
+    assert_eq!(Membership::decode(hex::decode(released).unwrap().into()), Ok(membership));
 }
 
 #[test]
 fn c26_version_0_1_0_rejects_a_membership_of_a_later_format() {
     for membership in [membership(), two_changes()] {
-        assert_eq!((membership.format(), is_read_by_version_0_1_0(&membership)), (1, true));
+        assert_eq!((membership.format, is_read_by_version_0_1_0(&membership)), (1, true));
         for format in [2, 3, u32::MAX] {
             let switched = membership.clone().with_format(format);
             assert!(!is_read_by_version_0_1_0(&switched));
             let read = Membership::decode(switched.encode()).unwrap();
-            assert_eq!((&read, read.format()), (&switched, format));
+            assert_eq!((&read, read.format), (&switched, format));
             assert_eq!(read.with_format(1), membership);
         }
     }
@@ -264,13 +274,14 @@ fn salvage_returns_all_undamaged_entries() {
 fn c40_archive_record_follows_the_format_and_needs_its_cluster_format() {
     let plain = two_changes().with_format(coracle_core::FORMAT_MAX);
     let with_record = plain.clone().with_archive_record(b"\x01\x02\0\0\0\0\0\0\x03");
-    assert_eq!(with_record.changes[2][2..], [9, 0x0201, 3].map(NodeId));
-    assert_eq!(Membership::decode(with_record.encode()).unwrap().archive_record(), b"\x01\x02\0\0\0\0\0\0\x03"[..]);
+    assert_eq!(StoredMembership::from(with_record.clone()).changes[2][2..], [9, 0x0201, 3].map(NodeId));
+    assert_eq!(Membership::decode(with_record.encode()).unwrap().archive_record, b"\x01\x02\0\0\0\0\0\0\x03"[..]);
     assert_eq!(with_record.clone().with_archive_record(b""), plain);
     assert_eq!(with_record.clone().with_format(19), two_changes().with_format(19));
     for (at, value) in [(1, 19), (2, 8), (2, 17)] {
-        let mut invalid = with_record.clone();
+        let mut invalid = StoredMembership::from(with_record.clone());
         invalid.changes[2][at] = NodeId(value);
+        let invalid = Membership::from(invalid);
         assert!(Membership::decode(invalid.encode()).is_err(), "{invalid:?}");
     }
 }

@@ -136,7 +136,7 @@ impl LevelMachine {
 
     /// Applies the cluster format from the membership entry at `index`.
     pub(super) fn apply_membership(&mut self, index: Index, data: &Bytes) -> Result<()> {
-        let number = Membership::decode(data.clone()).map_or(1, |membership| membership.format());
+        let number = Membership::decode(data.clone()).map_or(1, |membership| membership.format);
         if number <= self.format_number {
             return Ok(());
         }

@@ -142,7 +142,7 @@ impl Incoming {
 impl SnapshotReceiver for Incoming {
     /// An older version would discard the rows, so its node must not have acknowledged them.
     fn accepts(&self, meta: &SnapshotMeta) -> bool {
-        meta.membership.format() >= V0_1_3.number()
+        meta.membership.format >= V0_1_3.number()
     }
 
     fn begin(&self, meta: &SnapshotMeta, stored_bytes: u64) -> Result<Box<dyn SnapshotWriter>> {

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{Body, Config, EntryBatch, GroupId, Incarnation, Message, NodeId, Term, internal::SideMessage};
+use coracle_core::{Body, Config, EntryBatch, GroupId, Incarnation, Message, NodeId, SideMessage, Term};
 use coracle_transport::{Address, Frame, GroupHello, Peer, Refusal, Transport};
 use parking_lot::Mutex;
 use tokio::{

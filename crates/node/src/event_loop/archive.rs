@@ -18,7 +18,7 @@ impl EventLoop {
             ArchiveStep::ReadDate(reply) => drop(reply.send(self.replica.date())),
             ArchiveStep::AppendDate(reply) => drop(reply.send(self.replica.append_date(now))),
             ArchiveStep::SetRecord { old, new, reply } => {
-                let is_current = self.replica.raft().membership_at(Index::MAX).1.archive_record() == old;
+                let is_current = self.replica.raft().membership_at(Index::MAX).1.archive_record == old;
                 let index = is_current.then(|| self.replica.set_archive_record(now, &new)).flatten();
                 let _ = reply.send(index.map(|index| (self.replica.raft().term(), index)));
             }
@@ -46,7 +46,7 @@ impl EventLoop {
 
     pub(super) fn publish_archive_record(&self) {
         let raft = self.replica.raft();
-        let record = raft.membership_at(raft.commit_index()).1.archive_record();
+        let record = raft.membership_at(raft.commit_index()).1.archive_record.clone();
         if *self.state.archive.record.borrow() != record {
             self.state.archive.record.send_replace(record);
         }

@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, mem};
 
 use coracle_core::{
-    Body, Event, Membership, Message, NodeId, NodeRecord, Role, Status, Term, Time,
-    internal::{SideMessage, Signal},
+    Body, Event, Membership, Message, NodeId, NodeRecord, Role, SideMessage, Signal, Status, Term, Time,
 };
 use coracle_transport::{Frame, Sent};
 
@@ -112,7 +111,7 @@ impl EventLoop {
         };
         let current = self.replica.raft().membership_at(*index).1;
         let last = mem::replace(last, current.clone());
-        !current.archive_record().is_empty() && last.with_archive_record(&current.archive_record()) == *current
+        !current.archive_record.is_empty() && last.with_archive_record(&current.archive_record) == *current
     }
 
     /// Publishes the differences between the last committed membership and the current one.
@@ -142,16 +141,18 @@ impl EventLoop {
     pub(crate) fn send(&mut self, now: Time, mut message: Message) {
         let to = message.to;
         let is_urgent = message.body.is_urgent();
-        // The replica does not know its peers' versions.
-        if let Some(side) = SideMessage::from_body(&message.body) {
+        let summary = if let Body::Side(side) = message.body {
             if matches!(side, SideMessage::Signal(Signal::AwaitingEntries { .. })) && self.receives_bulk_from(to) {
                 // The link is slow rather than broken, and this group's entries are queued behind others (C37).
                 return;
             }
             let Some(body) = side.to_body_for(self.state.has_carrier(to)) else { return };
+            let summary = self.note_sent(now, &message);
             message.body = body;
-        }
-        let summary = self.note_sent(now, &message);
+            summary
+        } else {
+            self.note_sent(now, &message)
+        };
         let frame = Frame { group: self.state.group(), message };
         let sent = match is_urgent {
             _ if self.is_silent => Sent::Unreachable,

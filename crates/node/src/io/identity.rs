@@ -46,6 +46,7 @@ pub(crate) fn establish(
             engine: store.engine().to_owned(),
             cluster_name: cluster_name.to_owned(),
             clusters: BTreeMap::new(),
+            format: 1,
         };
         store.set_identity(&identity)?;
         return Ok(identity);
@@ -74,21 +75,21 @@ impl SharedIdentity {
     }
 
     pub(crate) fn format(&self) -> u32 {
-        self.copy.lock().format()
+        self.copy.lock().format
     }
 
     pub(crate) fn cluster(&self, group: GroupId) -> Option<ClusterId> {
         self.copy.lock().clusters.get(&group).copied()
     }
 
-    /// Returns the number of entries: one for each group, and one for the format.
+    /// Returns the number of groups.
     pub(crate) fn len(&self) -> usize {
         self.copy.lock().clusters.len()
     }
 
     /// Returns the groups that have ever had a replica in the store.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
-        self.copy.lock().groups().map(|(group, _)| group).collect()
+        self.copy.lock().clusters.keys().copied().collect()
     }
 
     /// Durably records a group's cluster.
@@ -111,7 +112,7 @@ impl SharedIdentity {
         }
         let _exclusive = self.writes.write();
         let mut next = self.copy.lock().clone();
-        if next.format() < format {
+        if next.format < format {
             next.raise_format(format);
             store.set_identity(&next)?;
             tracing::info!(

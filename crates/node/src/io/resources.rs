@@ -85,7 +85,7 @@ impl StoreInfo {
         let store = self.store().ok_or_else(closed)?;
         let reading = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            Ok(store.identity()?.map_or(1, |identity| identity.format()))
+            Ok(store.identity()?.map_or(1, |identity| identity.format))
         });
         reading.await.map_err(|_| closed())?
     }

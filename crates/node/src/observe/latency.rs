@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
-use coracle_core::{AppendResult, Body, EntryBatch, Message, NodeId, Time, internal::SideMessage};
+use coracle_core::{AppendResult, Body, EntryBatch, Message, NodeId, Time};
 
 use crate::observe::observation::kind;
 
@@ -78,7 +78,6 @@ fn answered(message: &Message) -> Option<RangeInclusive<u64>> {
         Body::InstallSnapshotResponse { done: true, .. } => 0..=u64::MAX,
         Body::InstallSnapshotResponse { offset, .. } => 0..=*offset,
         Body::FetchEntriesResponse { first, .. } => only(first.0),
-        body if SideMessage::from_body(body).is_some() => return None,
         Body::ProposeResponse { sequence, outcomes, .. } => {
             *sequence..=sequence.saturating_add(outcomes.len().checked_sub(1)? as u64)
         }

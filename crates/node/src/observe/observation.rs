@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{
-    AppendResult, Body, EntryBatch, Forwarded, Index, Message, NodeId, NodeRecord, Role, Term, internal::SideMessage,
-};
+use coracle_core::{AppendResult, Body, EntryBatch, Forwarded, Index, Message, NodeId, NodeRecord, Role, Term};
 
 use crate::{error::StopReason, observe::event::NodeEvent};
 
@@ -145,7 +143,6 @@ impl MessageSummary {
     pub(crate) fn new(peer: NodeId, message: &Message) -> MessageSummary {
         let count = |runs: &[EntryBatch]| runs.iter().map(EntryBatch::len).sum::<usize>();
         let entries = match &message.body {
-            body if SideMessage::from_body(body).is_some() => 0,
             Body::AppendEntries { entries, .. } => count(entries),
             Body::FetchEntriesResponse { entries, .. } => count(entries),
             Body::Propose { commands, .. } => commands.len(),
@@ -159,7 +156,7 @@ impl MessageSummary {
 }
 
 /// Message type names. Each response directly follows its request.
-pub(crate) const KINDS: [&str; 17] = [
+pub(crate) const KINDS: [&str; 18] = [
     "PreVote",
     "PreVoteResponse",
     "RequestVote",
@@ -177,6 +174,7 @@ pub(crate) const KINDS: [&str; 17] = [
     "Propose",
     "ProposeResponse",
     "TimeoutNow",
+    "Side",
 ];
 
 /// Returns a message's index in [`KINDS`].
@@ -200,6 +198,7 @@ pub(crate) fn kind(body: &Body) -> usize {
         Body::Propose { .. } => 14,
         Body::ProposeResponse { .. } => 15,
         Body::TimeoutNow => 16,
+        Body::Side(_) => 17,
     }
 }
 

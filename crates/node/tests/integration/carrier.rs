@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{GroupId, NodeId, internal::SideMessage};
+use coracle_core::{GroupId, NodeId, SideMessage};
 use coracle_node::{DiskReserve, Group, NodeRuntime, RequestError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::{

@@ -22,7 +22,7 @@ fn earlier(at: u64, of: u64) -> NodeOptions {
 }
 
 fn format_of(store: &DiskStore) -> u32 {
-    store.identity().unwrap().map_or(1, |identity| identity.format())
+    store.identity().unwrap().map_or(1, |identity| identity.format)
 }
 
 /// Restarts a node with other options.

@@ -389,6 +389,7 @@ async fn c02_a_crash_between_the_logs_base_and_the_identity_is_repaired_from_the
         engine: "memory".to_owned(),
         cluster_name: "test".to_owned(),
         clusters: BTreeMap::new(),
+        format: 1,
     };
     let cluster = nodes[0].status().cluster.unwrap();
     let base = Recovered::joining(cluster).base;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_core::{Bug, Event, Index, Input as RaftInput, RejectReason, SnapshotMeta, Time};
+use coracle_core::{Event, Index, Input as RaftInput, RejectReason, SnapshotMeta, Time, internal::Bug};
 use coracle_storage::Applied;
 
 use super::{Replica, change::SnapshotRequests};

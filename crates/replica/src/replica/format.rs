@@ -50,7 +50,7 @@ impl Replica {
     /// Returns the latest format that all members support, if this node leads and the group has an earlier one.
     fn due_format(&self) -> Option<u32> {
         let membership = self.raft.membership_at(Index::MAX).1;
-        let current = membership.format();
+        let current = membership.format;
         if current >= self.formats.own || !self.raft.is_leader() {
             return None;
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{Bug, NodeId, Time};
+use coracle_core::{NodeId, Time, internal::Bug};
 
 use super::Replica;
 use crate::Input;

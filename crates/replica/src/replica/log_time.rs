@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use coracle_core::{
-    Body, Bug, EntryBatch, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time,
-    internal::{ClockReading, SideMessage},
+    Body, ClockReading, EntryBatch, EntryKind, Index, LogTime, Message, SideMessage, TIME_RESOLUTION, Term, Time,
+    internal::Bug,
 };
 
 use super::Replica;
@@ -133,7 +133,7 @@ impl Replica {
             && self.durable_term.term == self.raft.term()
         {
             self.times.saving = Some(Saving { time, give_up_at });
-            self.effects.send_early(leader, self.raft.term(), SideMessage::TimeRequest.to_body());
+            self.effects.send_early(leader, self.raft.term(), Body::Side(SideMessage::TimeRequest));
         }
     }
 
@@ -205,7 +205,7 @@ impl Replica {
         };
         let Message { from, to, term, .. } = message;
         self.effects.early.push_front(Effect::Send(message));
-        Effect::Send(Message { from, to, term, body: SideMessage::ClockReading(reading).to_body() })
+        Effect::Send(Message { from, to, term, body: Body::Side(SideMessage::ClockReading(reading)) })
     }
 
     /// Writes a time entry and sends a reading if they are due, and updates the time that queries see.
@@ -261,7 +261,7 @@ impl Replica {
         self.times.leading.share_at = self.now.next_multiple_of(interval);
         self.times.leading.has_shared_deadline = self.has_deadline();
         for node in self.raft.membership_at(Index::MAX).1.nodes.iter().filter(|node| node.id != self.options.raft.id) {
-            self.effects.send_early(node.id, reading.term, SideMessage::ClockReading(reading).to_body());
+            self.effects.send_early(node.id, reading.term, Body::Side(SideMessage::ClockReading(reading)));
         }
     }
 

@@ -58,8 +58,8 @@ mod wall_time;
 use std::{collections::VecDeque, time::Duration};
 
 use coracle_core::{
-    Body, Bug, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status,
-    Term, Time, Withdrawal, WriteSeq, internal::SideMessage,
+    Body, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, SideMessage,
+    Status, Term, Time, Withdrawal, WriteSeq, internal::Bug,
 };
 use coracle_storage::internal::simulator;
 
@@ -297,9 +297,8 @@ impl Replica {
         &self.raft
     }
 
-    /// Returns the number of pending requests and the total size of their commands and queries. Tests use this to check
-    /// the limits.
-    #[doc(hidden)]
+    /// Returns the number of pending requests and the total size of their commands and queries, both of which
+    /// [`ReplicaOptions`] limits.
     pub fn held(&self) -> (usize, usize) {
         (self.requests.count(), self.requests.bytes())
     }
@@ -326,7 +325,7 @@ impl Replica {
             return self.step_core(RaftInput::Message(message));
         }
         self.forwarding.on_message_from(from, term);
-        if let Some(side) = SideMessage::from_body(&message.body) {
+        if let Body::Side(side) = message.body {
             match side {
                 SideMessage::ClockReading(reading) => {
                     self.on_clock_reading(term, reading);

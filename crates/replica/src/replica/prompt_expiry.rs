@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{Index, NodeId, TIME_RESOLUTION, Term, Time, internal::SideMessage};
+use coracle_core::{Body, Index, NodeId, SideMessage, TIME_RESOLUTION, Term, Time};
 
 use super::Replica;
 
@@ -64,7 +64,7 @@ impl Replica {
     /// Answers a clock reading from the leader if a client of this node waits for keys to expire.
     pub(super) fn report_watchers(&mut self, from: NodeId, term: Term) {
         if self.times.state.is_awaited() && self.raft.leader() == Some(from) && self.durable_term.term == term {
-            self.effects.send_early(from, term, SideMessage::AwaitingExpiry.to_body());
+            self.effects.send_early(from, term, Body::Side(SideMessage::AwaitingExpiry));
         }
     }
 

@@ -10,8 +10,8 @@ mod internal;
 use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{
-    ClusterFormat, EntryBatch, EntryKind, Index, NodeId, Persist, RejectReason, Term, Time,
-    internal::{FreeSpace, SideMessage},
+    Body, ClusterFormat, EntryBatch, EntryKind, FreeSpace, Index, NodeId, Persist, RejectReason, SideMessage, Term,
+    Time,
 };
 
 use super::Replica;
@@ -93,8 +93,7 @@ impl Replica {
         self.reserve.may_grow = Some(may_grow);
     }
 
-    /// Limits the commands for which `uses_margin` returns true to the margin.
-    #[doc(hidden)]
+    /// Limits the commands for which `uses_margin` returns true to the margin, which is the first half of the reserve.
     pub fn set_margin_check(&mut self, uses_margin: fn(&[u8]) -> bool) {
         self.reserve.uses_margin = Some(uses_margin);
     }
@@ -102,8 +101,7 @@ impl Replica {
     /// Returns the space that a log write needs, if the driver should treat the disk as full instead of starting it.
     ///
     /// The leader admits commands for which only the other voters have room. A completely full disk would block this
-    /// node's state, which then could not even be given up (C35).
-    #[doc(hidden)]
+    /// node's state, which then could not even be given up.
     pub fn space_needed_above_floor(&self, write: &Persist) -> Option<u64> {
         let (above, may_grow) = self.reserve.above_floor.zip(self.reserve.may_grow)?;
         // An election and a snapshot both wait for this write.
@@ -116,14 +114,13 @@ impl Replica {
         }
         let membership = self.raft.membership_at(Index::MAX).1;
         let own = self.options.raft.id;
-        let may_give_up = membership.has_majority_without(own) && membership.format() >= ClusterFormat::V0_1_3.number();
+        let may_give_up = membership.has_majority_without(own) && membership.format >= ClusterFormat::V0_1_3.number();
         let entries = write.entries.iter().flat_map(EntryBatch::entries);
         let growing = entries.filter(|entry| may_give_up && entry.kind == EntryKind::Command && may_grow(&entry.data));
         Some(growing.map(|entry| entry.data.len() as u64 * COST).sum()).filter(|bytes| *bytes > 0)
     }
 
     /// Returns the room that a majority of all voters does not exceed, if this replica is the leader and knows it.
-    #[doc(hidden)]
     pub fn majority_room(&self) -> Option<u64> {
         let room_of = |voter| self.reserve.rooms.get(&voter).filter(|(_, at)| self.now.since(*at) < REPORT_AGE_MAX);
         let voters = self.raft.is_leader().then(|| self.raft.membership_at(Index::MAX).1.voters())?;
@@ -228,7 +225,7 @@ impl Replica {
             self.reserve.reported = Some((room, self.now));
             let free =
                 if has_margin { FreeSpace::Margin(room.margin.bytes) } else { FreeSpace::Room(room.growth.bytes) };
-            self.effects.send_early(leader, term, SideMessage::DiskReport { free, applied }.to_body());
+            self.effects.send_early(leader, term, Body::Side(SideMessage::DiskReport { free, applied }));
         }
     }
 

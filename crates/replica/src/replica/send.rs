@@ -36,7 +36,7 @@ struct KeptLog {
 enum Transfer {
     /// No stored snapshot helps the peer.
     Waiting,
-    Active(Active),
+    Active(Box<Active>),
 }
 
 #[derive(Debug)]
@@ -79,7 +79,8 @@ impl Sending {
 
     /// Keeps the log after the snapshot that is being sent to a peer until the given time.
     fn keep_log(&mut self, peer: NodeId, until: Time) {
-        if let Some(Transfer::Active(Active { meta, is_received, .. })) = self.transfers.get(&peer) {
+        if let Some(Transfer::Active(active)) = self.transfers.get(&peer) {
+            let Active { meta, is_received, .. } = &**active;
             let index = meta.last_included_index;
             let snapshot_bytes = meta.size;
             let is_received = *is_received;
@@ -148,12 +149,12 @@ impl Sending {
     fn start(&mut self, peer: NodeId, active: Active) {
         self.stop(peer);
         self.kept_log.remove(&peer);
-        self.transfers.insert(peer, Transfer::Active(active));
+        self.transfers.insert(peer, Transfer::Active(Box::new(active)));
     }
 
     fn active(&self) -> impl Iterator<Item = (NodeId, &Active)> {
         self.transfers.iter().filter_map(|(peer, transfer)| match transfer {
-            Transfer::Active(active) => Some((*peer, active)),
+            Transfer::Active(active) => Some((*peer, &**active)),
             Transfer::Waiting => None,
         })
     }

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{
-    ClusterFormat, Index, NodeId, Time, WallTime,
-    internal::{SideMessage, WallTimeRequest},
-};
+use coracle_core::{Body, ClusterFormat, Index, NodeId, SideMessage, Time, WallTime, WallTimeRequest};
 
 use super::Replica;
 use crate::{
@@ -188,7 +185,7 @@ impl Replica {
         self.wall.leading.ask_at = Some(self.now.next_multiple_of(interval));
         let request = WallTimeRequest { term: self.raft.term(), sent_at: self.now };
         for voter in self.other_voters().collect::<Vec<NodeId>>() {
-            self.effects.send_early(voter, request.term, SideMessage::WallTimeRequest(request).to_body());
+            self.effects.send_early(voter, request.term, Body::Side(SideMessage::WallTimeRequest(request)));
         }
     }
 
@@ -196,7 +193,7 @@ impl Replica {
         // The request's term may not be durable here yet (C5), and the response asserts no term.
         if let Some(unix_millis) = self.system_time().filter(|_| self.raft.withdrawal().is_none()) {
             let response = SideMessage::WallTimeResponse { request, unix_millis };
-            self.effects.send_early(from, self.durable_term.term, response.to_body());
+            self.effects.send_early(from, self.durable_term.term, Body::Side(response));
         }
     }
 

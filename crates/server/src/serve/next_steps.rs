@@ -552,6 +552,7 @@ pub(super) mod tests {
             engine: "file-1".to_owned(),
             cluster_name: "coracle".to_owned(),
             clusters: std::collections::BTreeMap::new(),
+            format: 1,
         };
         identity::write(folder.path(), &identity).unwrap();
         let place = folder.path().display();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Message, internal::SideMessage};
+use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, LogTime, Message, SideMessage};
 use coracle_level::{
     Changes, Condition, Expiry, Step, Value,
     store::{ChangeStream, WriteRequest},
@@ -257,13 +257,10 @@ impl KvStore for Faulty {
 
 /// Changes or drops a message, if the bug affects it.
 pub(crate) fn wrap_message(mut message: Message, bug: Option<Bug>) -> Option<Message> {
-    if let Some(SideMessage::ClockReading(mut reading)) = SideMessage::from_body(&message.body) {
+    if let Body::Side(SideMessage::ClockReading(reading)) = &mut message.body {
         match bug {
             Some(Bug::ClockReadingsLost) => return None,
-            Some(Bug::ClockReadingsAhead) => {
-                reading.time = LogTime::from_millis(reading.time.as_millis() + 1000);
-                message.body = SideMessage::ClockReading(reading).to_body();
-            }
+            Some(Bug::ClockReadingsAhead) => reading.time = LogTime::from_millis(reading.time.as_millis() + 1000),
             _ => {}
         }
     }

@@ -48,7 +48,7 @@ impl SimSnapshots {
 
     /// Returns the latest cluster format of a complete snapshot.
     pub(super) fn format(&self) -> u32 {
-        self.state.lock().whole.iter().map(|(meta, _)| meta.membership.format()).max().unwrap_or(1)
+        self.state.lock().whole.iter().map(|(meta, _)| meta.membership.format).max().unwrap_or(1)
     }
 
     pub(super) fn crash(&self, rng: &mut Rng) {

@@ -177,7 +177,7 @@ impl Model {
         match entry.kind {
             EntryKind::Command => replayed.reply = Some(self.command(index, &entry.data)),
             EntryKind::Membership => {
-                self.format = Membership::decode(entry.data.clone()).map_or(1, |membership| membership.format());
+                self.format = Membership::decode(entry.data.clone()).map_or(1, |membership| membership.format);
                 if self.format >= UPDATES {
                     self.updates_since.get_or_insert(index);
                 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{ClusterFormat, FORMAT_MAX, Index, Membership, Rng};
+use coracle_core::{ClusterFormat, FORMAT_MAX, Index, Rng};
 use coracle_storage::SnapshotStore;
 
 use super::{Checked, Shape, World};
@@ -99,7 +99,7 @@ impl World {
     /// Checks C26: an earlier build refuses a disk with data of a later format, and opens any disk under a hold.
     pub(super) fn check_format_raised(&self, node: usize) -> Checked {
         let disk = &self.nodes[node].disk;
-        let log = disk.log.durable(|log| log.membership().map_or(1, Membership::format));
+        let log = disk.log.durable(|log| log.membership().map_or(1, |membership| membership.format));
         let snapshots = disk.snapshot_format(GROUP);
         let raised = disk.format();
         if self.is_upgrade_held() && raised > EARLIER {
@@ -136,7 +136,7 @@ impl World {
     /// Returns a message if all nodes are upgraded, but the group is not.
     pub(super) fn missing_format_upgrade(&self) -> Option<String> {
         let leader = self.leader()?;
-        let format = self.nodes[leader].membership().map_or(1, Membership::format);
+        let format = self.nodes[leader].membership().map_or(1, |membership| membership.format);
         let is_due = self.shape.is_upgraded && format < FORMAT_MAX;
         is_due.then(|| format!("n{leader} has not upgraded the group from cluster format {format}"))
     }

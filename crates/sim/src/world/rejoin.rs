@@ -78,7 +78,7 @@ impl World {
             membership.node(node.id).is_none() && node.issued.last().0 > 0 && !node.reuses_id
         };
         let slot = (first..self.nodes.len()).chain(0..first).find(is_removed);
-        let Some(slot) = slot.filter(|_| membership.format() == FORMAT_MAX) else { return Ok(()) };
+        let Some(slot) = slot.filter(|_| membership.format == FORMAT_MAX) else { return Ok(()) };
         self.crash(slot)?;
         let node = &self.nodes[slot];
         let log = node.disk.injector.without_faults(|| node.disk.log.recover(GROUP, 0));

@@ -56,6 +56,7 @@ fn identity_without_log_is_damage_and_other_engine_is_refused() {
         engine: "file".into(),
         cluster_name: "c".into(),
         clusters: Default::default(),
+        format: 1,
     };
     let other = coracle_storage::Identity { engine: "sled".into(), ..identity.clone() };
     assert!(matches!(store.set_identity(&other), Err(StorageError::Engine { .. })));

@@ -349,6 +349,7 @@ fn identity_of_another_node_is_rejected() {
         engine: "redis".into(),
         cluster_name: "c".into(),
         clusters: Default::default(),
+        format: 1,
     };
     store.set_identity(&identity).unwrap();
     let other = coracle_storage::Identity { node: NodeId(8), ..identity.clone() };

@@ -16,11 +16,12 @@ fn identity() -> Identity {
         engine: "sled".into(),
         cluster_name: "test".into(),
         clusters: BTreeMap::new(),
+        format: 1,
     }
 }
 
 fn format(store: &SledStore) -> u32 {
-    store.identity().expect("read").expect("an identity").format()
+    store.identity().expect("read").expect("an identity").format
 }
 
 fn zeros(len: usize) -> Bytes {

@@ -15,7 +15,14 @@ fn open(path: &Path) -> Result<SledStore> {
 
 fn identity() -> Identity {
     let (node, incarnation) = (NodeId(1), Incarnation(2));
-    Identity { node, incarnation, engine: "sled".into(), cluster_name: "c".into(), clusters: Default::default() }
+    Identity {
+        node,
+        incarnation,
+        engine: "sled".into(),
+        cluster_name: "c".into(),
+        clusters: Default::default(),
+        format: 1,
+    }
 }
 
 fn entry(index: u64) -> LogBatch {

@@ -28,6 +28,7 @@ pub(super) fn new_identity(store: &Arc<dyn Store>) -> Identity {
         engine: store.engine().to_owned(),
         cluster_name: "a name with = and é".to_owned(),
         clusters: BTreeMap::new(),
+        format: 1,
     }
 }
 

@@ -117,7 +117,7 @@ impl IdentityFile {
         let mut identity = read_in(&self.dir)?.ok_or_else(StorageError::no_identity)?;
         identity.clusters.extend(entries.iter().copied());
         write_in(&self.dir, &identity)?;
-        let groups = identity.groups().count();
+        let groups = identity.clusters.len();
         if groups >= APPENDED_GROUPS_MIN {
             *appender = Some(Appender::create(&self.dir, stamp(encode(&identity).as_bytes()), groups)?);
         }
@@ -255,6 +255,7 @@ mod tests {
             engine: "sled".into(),
             cluster_name: "kitchen".into(),
             clusters: BTreeMap::from([(GroupId(1), ClusterId(1))]),
+            format: 1,
         }
     }
 
@@ -287,8 +288,8 @@ mod tests {
         let text = encode(&raised);
         assert!(text.contains("\nengine = sled with cluster format 2\n"), "{text}");
         let read = parse(text.as_bytes()).unwrap();
-        assert_eq!((&read, read.format(), read.engine.as_str()), (&raised, 2, "sled"));
-        assert_eq!(identity().format(), 1);
+        assert_eq!((&read, read.format, read.engine.as_str()), (&raised, 2, "sled"));
+        assert_eq!(identity().format, 1);
     }
 
     #[test]
@@ -332,7 +333,7 @@ mod tests {
         }
         sizes.dedup();
         assert_eq!(sizes.len(), 4, "{sizes:?}");
-        assert_eq!(file.read().unwrap().unwrap().groups().count(), 600);
+        assert_eq!(file.read().unwrap().unwrap().clusters.len(), 600);
     }
 
     #[test]
@@ -348,7 +349,7 @@ mod tests {
             let file = IdentityFile::new(Directory::open(dir.path()).unwrap());
             assert_eq!(file.read().unwrap().as_ref(), Some(&expected));
             [70, 71].into_iter().for_each(|group| file.set_cluster(GroupId(group), ClusterId(1)).unwrap());
-            assert_eq!(file.read().unwrap().unwrap().groups().count(), 68);
+            assert_eq!(file.read().unwrap().unwrap().clusters.len(), 68);
         }
     }
 

@@ -75,6 +75,7 @@ fn body(body: Body) -> Wire {
             sequence,
             outcomes: outcomes.into_iter().map(outcome).collect(),
         }),
+        Body::Side(side) => self::body(side.to_carrier()),
     }
 }
 

@@ -1,6 +1,9 @@
 //! Converts memberships and snapshot metadata.
 
-use coracle_core::{ClusterId, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord, SnapshotMeta, Term};
+use coracle_core::{
+    ClusterId, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord, SnapshotMeta, Term,
+    internal::StoredMembership,
+};
 
 use super::{Malformed, missing};
 use crate::pb;
@@ -31,6 +34,7 @@ pub(super) fn decode_meta(meta: pb::SnapshotMeta) -> Result<SnapshotMeta, Malfor
 }
 
 pub(super) fn encode_membership(membership: Membership) -> pb::Membership {
+    let membership = StoredMembership::from(membership);
     pb::Membership {
         cluster: membership.cluster.0,
         nodes: membership.nodes.into_iter().map(encode_node).collect(),
@@ -42,12 +46,13 @@ pub(super) fn encode_membership(membership: Membership) -> pb::Membership {
 /// Converts a membership. `coracle_transport::check_message` checks its order and its voters, as it does for every
 /// transport.
 pub(super) fn decode_membership(membership: pb::Membership) -> Result<Membership, Malformed> {
-    Ok(Membership {
+    let stored = StoredMembership {
         cluster: ClusterId(membership.cluster),
         nodes: membership.nodes.into_iter().map(decode_node).collect::<Result<_, _>>()?,
         outgoing: ids(membership.outgoing),
         changes: membership.changes.into_iter().map(|change| ids(change.nodes)).collect(),
-    })
+    };
+    Ok(stored.into())
 }
 
 fn numbers(ids: Vec<NodeId>) -> Vec<u64> {

@@ -2,9 +2,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{
-    AppendResult, Base, Body, ClusterId, Entry, EntryBatch, EntryKind, Forwarded, GroupId, Incarnation, Index,
-    InstallSnapshot, LogTime, MemberRole, Membership, Message as CoreMessage, NodeId, NodeRecord, SnapshotMeta, Term,
-    internal::{ClockReading, FreeSpace, SideMessage, Signal, Standing},
+    AppendResult, Base, Body, ClockReading, ClusterId, Entry, EntryBatch, EntryKind, Forwarded, FreeSpace, GroupId,
+    Incarnation, Index, InstallSnapshot, LogTime, MemberRole, Membership, Message as CoreMessage, NodeId, NodeRecord,
+    SideMessage, Signal, SnapshotMeta, Standing, Term,
 };
 use coracle_transport::{Frame, GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal, session::Greeting};
 use proptest::{collection::vec, option, prelude::*};
@@ -283,11 +283,11 @@ fn membership() -> impl Strategy<Value = Membership> {
     );
     let ids = || vec(any::<u64>().prop_map(NodeId), 0..3);
     let changes = vec(ids(), 0..3);
-    (any::<u64>(), vec(node, 0..4), ids(), changes).prop_map(|(cluster, nodes, outgoing, changes)| Membership {
-        cluster: ClusterId(cluster),
-        nodes,
-        outgoing,
-        changes,
+    let fields = (any::<u64>(), vec(node, 0..4), ids(), changes, 1..40_u32, vec(any::<u8>(), 0..20));
+    fields.prop_map(|(cluster, nodes, outgoing, changes, format, record)| {
+        let archive_record = Bytes::new();
+        let membership = Membership { cluster: ClusterId(cluster), nodes, outgoing, changes, format, archive_record };
+        membership.with_archive_record(&record)
     })
 }
 

@@ -113,7 +113,7 @@ fn meta() -> SnapshotMeta {
     }
 }
 
-/// Returns a joint configuration that uses every role and every record field.
+/// Returns a joint configuration that uses every role and every field.
 fn membership() -> Membership {
     let record = |id, role, addresses: &[&str], metadata: &'static [u8]| NodeRecord {
         id: NodeId(id),
@@ -130,7 +130,8 @@ fn membership() -> Membership {
         record(4, Role::Retiring, &["/unix/%2Frun%2Fc.sock"], b""),
         record(5, Role::Demoting, &["/ip6/::1/tcp/1/http"], b""),
     ];
-    Membership { outgoing: vec![NodeId(4), NodeId(5)], ..Membership::new(ClusterId(u64::MAX), nodes) }
+    let joint = Membership { outgoing: vec![NodeId(4), NodeId(5)], ..Membership::new(ClusterId(u64::MAX), nodes) };
+    joint.with_format(coracle_core::FORMAT_MAX).with_archive_record(b"a record")
 }
 
 /// Returns bytes whose pattern does not repeat at a power of two.

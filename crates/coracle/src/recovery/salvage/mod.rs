@@ -139,12 +139,12 @@ impl Sources {
             return Err(RecoveryError::CustomMachine { place: place(), machine });
         }
         let membership = log.as_ref().and_then(Log::membership);
-        let recorded = identity.as_ref().map_or(1, |identity| identity.format());
+        let recorded = identity.as_ref().map_or(1, |identity| identity.format);
         check_format(recorded)?;
         // The identity's number may be ahead of the cluster's, or may only lock out older versions.
         let recorded = if ClusterFormat::of(recorded).is_some() { recorded } else { ClusterFormat::V0_1_2.number() };
-        self.format = self.format.max(membership.map_or(recorded, |membership| membership.format()));
-        self.has_other_groups |= identity.iter().flat_map(|it| it.groups()).any(|(group, _)| group != GROUP);
+        self.format = self.format.max(membership.map_or(recorded, |membership| membership.format));
+        self.has_other_groups |= identity.iter().flat_map(|it| it.clusters.keys()).any(|group| *group != GROUP);
         let node = identity.as_ref().map(|identity| identity.node).or_else(|| log.as_ref()?.only_node());
         if log.as_ref().is_some_and(Log::has_reliable_end)
             && inspect::has_durability_mark(directory)

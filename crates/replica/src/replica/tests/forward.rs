@@ -185,8 +185,7 @@ fn c26_carrier_of_an_unknown_kind_changes_nothing() {
     let leader = cluster.elect();
     let from = cluster.other_than(leader);
     let term = cluster.replica(leader).raft().term();
-    let outcomes = vec![Forwarded::Applied { index: Index::ZERO, reply: Bytes::from_static(b"from a later version") }];
-    let body = Body::ProposeResponse { nonce: 1000, sequence: 0, outcomes };
+    let body = Body::Side(coracle_core::SideMessage::Unknown);
     cluster.input(leader, Input::Message(Message { from, to: leader, term: term.next(), body }));
     cluster.run_for(SECOND);
     assert_eq!((cluster.leader(), cluster.replica(leader).raft().term()), (Some(leader), term));

@@ -132,8 +132,9 @@ fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
     cluster.delivered.clear();
     cluster.set_rooms(&nodes.map(|id| (id, 0)));
     // Older versions ignore a reading from a term that has not begun.
-    let terms = cluster.delivered.iter().filter_map(|message| match &message.body {
-        Body::ProposeResponse { nonce, outcomes, .. } if outcomes.is_empty() => Some(Term(*nonce)),
+    let sides = cluster.delivered.iter().filter_map(|message| coracle_core::SideMessage::from_body(&message.body));
+    let terms = sides.filter_map(|side| match side.to_body_for(false)? {
+        Body::ProposeResponse { nonce, outcomes, .. } if outcomes.is_empty() => Some(Term(nonce)),
         _ => None,
     });
     assert_eq!(terms.map(|term| term > Term::MAX).collect::<Vec<_>>(), [true; 2]);

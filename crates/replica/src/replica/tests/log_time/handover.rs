@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use coracle_core::{Body, FORMAT_MAX, Message, NodeId, Time, internal::SideMessage};
+use coracle_core::{Body, FORMAT_MAX, Message, NodeId, SideMessage, Time};
 
 use super::{SECOND, timers_on};
 use crate::{
@@ -117,7 +117,7 @@ impl Idle {
 }
 
 fn is_reading(message: &Message) -> bool {
-    matches!(SideMessage::from_body(&message.body), Some(SideMessage::ClockReading(_)))
+    matches!(message.body, Body::Side(SideMessage::ClockReading(_)))
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{ClusterFormat, EntryBatch, FORMAT_MAX, Index, NodeId, WallTime, internal::SideMessage};
+use coracle_core::{Body, ClusterFormat, EntryBatch, FORMAT_MAX, Index, NodeId, SideMessage, WallTime};
 use coracle_storage::{ExpiringKeys, LogStore, StateMachine};
 
 use super::{SECOND, Timers, duration};
@@ -122,8 +122,7 @@ fn c18_reads_pass_a_first_date_that_cannot_commit() {
     let mut cluster = cluster([0; 3], 1);
     outage(&mut cluster, &NODES, [0; 3]);
     // Without the voters' clocks, the leader commits its no-op and then waits.
-    cluster.lost =
-        |message| matches!(SideMessage::from_body(&message.body), Some(SideMessage::WallTimeResponse { .. }));
+    cluster.lost = |message| matches!(message.body, Body::Side(SideMessage::WallTimeResponse { .. }));
     assert!(cluster.run_until(30 * SECOND, |cluster| cluster.leader().is_some()));
     let leader = cluster.leader().unwrap();
     cluster.full.extend(NODES.into_iter().filter(|id| *id != leader));
