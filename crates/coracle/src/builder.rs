@@ -14,12 +14,12 @@ use crate::{
     combined::PreparedStore,
     error::Problems,
     incomplete_restore::open_for_start,
-    machine::Machine,
     open::{check_reach, open_transport_with},
     plaintext::{check_peer_addresses, listed},
+    prepared_group::{OwnProcess, PreparedGroup},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
-    space::{Space, Volume},
+    space::Volume,
 };
 
 /// Configures and starts a [`Node`]. Created by [`Node::builder`].
@@ -129,7 +129,7 @@ impl Builder {
         let mut problems = Problems::default();
         options.addresses = problems.check(parse(&process.addresses)).unwrap_or_default();
         options.bind = problems.check(parse(&process.bind)).unwrap_or_default();
-        options.founding = problems.check(settings.bootstrap).unwrap_or(BootstrapMode::Alone);
+        options.founding = problems.check(settings.bootstrap.clone()).unwrap_or(BootstrapMode::Alone);
         let url = problems.check(process.storage.take().transpose()).flatten();
         if process.addresses.is_empty() {
             problems.add(BuildError::NoAddress);
@@ -151,12 +151,9 @@ impl Builder {
                     .await?
             }
         };
-        let kv = settings.kv.resolve(settings.start.command_timeout);
         let group = options.group;
-        let kv_options = kv.clone();
-        let mut start = settings.start;
         let mode = options.founding.clone();
-        let (store, machine, new_store, start, space, beside) = blocking(move || {
+        let (store, new_store, main, beside) = blocking(move || {
             let (store, new_store) = match process.store {
                 Some(store) => (store.open(&process.store_options)?, None),
                 None => {
@@ -169,33 +166,17 @@ impl Builder {
             if matches!(mode, BootstrapMode::Discover(_)) && !process.is_named && is_empty(&*store, group)? {
                 return Err(BuildError::NoClusterName);
             }
-            let limits = kv_options.limits.clone();
-            let machine = Machine::open(settings.machine, &*store, group, limits, &mode, &mut start)?;
             let volume = Arc::new(Volume::default());
-            let space = Space::new(&store, volume.clone(), group, &machine, kv_options.disk_reserve, &mut start);
-            let beside = match has_store {
-                true => PreparedStore::open(&machine, group, &start, &store, volume, &kv_options)?,
-                false => None,
-            };
-            Ok((store, machine, new_store, start, space, beside))
+            let main = PreparedGroup::open(&store, volume.clone(), group, &mode, settings)?;
+            let beside = if has_store { PreparedStore::open(&main, &store, volume)? } else { None };
+            Ok((store, new_store, main, beside))
         })
         .await?;
         let id = identify(&store, &options.cluster_name, Some(group), process.new_id).await?;
-        Ok(PreparedNode {
-            id,
-            options,
-            start,
-            runtime,
-            store,
-            transport,
-            transport_options: process.transport_options,
-            machine,
-            kv,
-            new_store,
-            space,
-            beside,
-            archiver: settings.archiver,
-        })
+        let transport_options = process.transport_options;
+        let process =
+            Box::new(OwnProcess { id, options, runtime, store, transport, transport_options, new_store, beside });
+        Ok(PreparedNode { process, group: main })
     }
 }
 

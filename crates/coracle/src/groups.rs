@@ -18,13 +18,13 @@ use crate::{
     BuildError, Node, StorageUrl,
     error::Problems,
     incomplete_restore::open_for_start,
-    machine::Machine,
     node::NodeParts,
     open::{TransportOptions, check_reach, open_transport_with},
     plaintext::{check_peer_addresses, listed},
+    prepared_group::{Place, PreparedGroup},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
-    space::{Space, Volume},
+    space::Volume,
     startup::LeaderWaits,
 };
 
@@ -60,7 +60,7 @@ pub struct Groups {
     binds: Option<Arc<(Vec<Address>, TransportOptions)>>,
     nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
     opening: Arc<Semaphore>,
-    leader_waits: Arc<LeaderWaits>,
+    pub(crate) leader_waits: Arc<LeaderWaits>,
     volume: Arc<Volume>,
     format_hold: Option<ClusterFormat>,
     allows_plaintext: bool,
@@ -161,6 +161,11 @@ impl Groups {
         if nodes.get(&number).is_some_and(|started| started.running().is_none()) {
             nodes.remove(&number);
         }
+    }
+
+    /// Returns the transport's options, or the defaults if the caller supplied the transport.
+    pub(crate) fn transport_options(&self) -> TransportOptions {
+        self.binds.as_deref().map(|(_, options)| options.clone()).unwrap_or_default()
     }
 
     /// Returns this process's node ID, which all its groups share.
@@ -310,7 +315,7 @@ impl GroupBuilder {
         settings.apply_lease_reads(&mut options.replica.raft);
         options.replica.format_hold = process.format_hold.or(options.replica.format_hold);
         let mut problems = Problems::default();
-        options.founding = problems.check(settings.bootstrap).unwrap_or(BootstrapMode::Alone);
+        options.founding = problems.check(settings.bootstrap.clone()).unwrap_or(BootstrapMode::Alone);
         let others = options.problems().into_iter().chain(settings.start.problems()).chain(settings.kv.check().err());
         others.for_each(|problem| problems.add(problem));
         if let Some((binds, transport)) = process.binds.as_deref() {
@@ -320,31 +325,15 @@ impl GroupBuilder {
             problems.check(check_peer_addresses(listed(&options.founding)));
         }
         problems.finish()?;
-        let kv = settings.kv.resolve(settings.start.command_timeout);
-        let reservation = process.groups.reserve(options.group)?;
-        let store = process.groups.store()?;
         let group = options.group;
-        let limits = kv.limits.clone();
-        let id = process.id();
-        let custom = settings.machine;
-        let mut start = settings.start;
+        let reservation = process.groups.reserve(group)?;
+        let store = process.groups.store()?;
         let mode = options.founding.clone();
         let volume = process.volume.clone();
         let turn = process.opening.acquire().await;
-        let (Machine { machine, changes, .. }, space, start) = blocking(move || {
-            let machine = Machine::open(custom, &*store, group, limits, &mode, &mut start)?.on_node(id);
-            let space = Space::new(&store, volume, group, &machine, kv.disk_reserve, &mut start);
-            Ok((machine, space, start))
-        })
-        .await?;
+        let prepared = blocking(move || PreparedGroup::open(&store, volume, group, &mode, settings)).await?;
         drop(turn);
-        let transport = process.binds.as_deref().map(|(_, transport)| transport.clone()).unwrap_or_default();
-        let node = process.groups.start_with(options, start, machine).await?;
-        // The group may be deleted while it replays its log.
-        drop(reservation);
-        let node = Node::new(node, changes, kv, space, transport, None);
-        crate::archive::start(&node, settings.archiver.as_ref(), None);
-        let node = Box::pin(node.finish_start(&process.leader_waits)).await?;
+        let node = prepared.start(Place::In { groups: &process, options: Box::new(options), reservation }).await?;
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);
         Ok(node)

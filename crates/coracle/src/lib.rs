@@ -103,6 +103,7 @@ mod overlay;
 mod pinned_revisions;
 mod plaintext;
 mod prepared;
+mod prepared_group;
 #[cfg(feature = "metrics")]
 mod recorder;
 mod recovery;

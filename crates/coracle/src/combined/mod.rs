@@ -16,7 +16,7 @@ use std::{
 
 use coracle_core::{ClusterFormat, GroupId};
 use coracle_level::{machine::Feeds, store::Limits};
-use coracle_node::{BootstrapMode, Configuration, RequestError, StartError, StartOptions, internal::start_companion};
+use coracle_node::{BootstrapMode, Configuration, RequestError, StartError};
 use coracle_storage::Store;
 use coracle_typed::{
     internal::{Link, StoreRecord},
@@ -26,11 +26,11 @@ use tokio::time::{sleep, timeout};
 
 pub(crate) use self::{kv::CombinedKv, reports::merge_comparisons};
 use crate::{
-    BuildError, Node, TransportOptions,
-    archive::{self, Archiver},
-    machine::{Machine, MachineChanges},
-    node::KvOptions,
-    space::{Space, Volume},
+    BuildError, Node,
+    machine::MachineChanges,
+    prepared_group::{Place, PreparedGroup},
+    settings::GroupSettings,
+    space::Volume,
     typed,
 };
 
@@ -137,10 +137,7 @@ impl CombinedStore {
 /// A key-value group that is open, but has not started.
 pub(crate) struct PreparedStore {
     pub(crate) combined: Arc<CombinedStore>,
-    group: GroupId,
-    machine: Machine,
-    start: StartOptions,
-    space: Arc<Space>,
+    group: PreparedGroup,
     has_data: bool,
     /// Whether the main group had no data either.
     is_new_node: bool,
@@ -151,14 +148,11 @@ pub(crate) struct PreparedStore {
 impl PreparedStore {
     /// Opens the key-value store beside `main`. Returns `None` if `main` is the key-value store. May block on disk I/O.
     pub(crate) fn open(
-        main: &Machine,
-        main_group: GroupId,
-        main_start: &StartOptions,
+        main: &PreparedGroup,
         store: &Arc<dyn Store>,
         volume: Arc<Volume>,
-        options: &KvOptions,
     ) -> Result<Option<PreparedStore>, BuildError> {
-        let link = match &main.changes {
+        let link = match &main.machine.changes {
             MachineChanges::KeyValue(_) => return Ok(None),
             MachineChanges::Typed(link) => link.clone(),
             MachineChanges::Custom => {
@@ -166,60 +160,48 @@ impl PreparedStore {
                 return Err(Configuration::Invalid { what }.into());
             }
         };
-        let group = store_group(main_group);
-        let mut start = StartOptions::default();
-        start.command_timeout = main_start.command_timeout;
-        let limits = options.limits.clone();
-        let machine = Machine::open(None, &**store, group, limits.clone(), &BootstrapMode::Standby, &mut start)?;
-        let MachineChanges::KeyValue(feeds) = &machine.changes else {
+        let mut settings =
+            GroupSettings { kv: main.kv.clone(), archiver: main.archiver.clone(), ..GroupSettings::default() };
+        settings.start.command_timeout = main.start.command_timeout;
+        let group = PreparedGroup::open(store, volume, store_group(main.id), &BootstrapMode::Standby, settings)?;
+        let MachineChanges::KeyValue(feeds) = &group.machine.changes else {
             unreachable!("the default state machine is the key-value store")
         };
         let identity = store.identity()?;
         let has_data = |group| identity.as_ref().is_some_and(|identity| identity.clusters.contains_key(&group));
+        let limits = group.kv.limits.clone();
         Ok(Some(PreparedStore {
             combined: Arc::new(CombinedStore { link, feeds: feeds.clone(), limits, node: OnceLock::new() }),
-            group,
-            space: Space::new(store, volume, group, &machine, options.disk_reserve, &mut start),
-            machine,
-            start,
-            has_data: has_data(group),
-            is_new_node: !has_data(main_group),
-            replacement_timeout: main_start
+            has_data: has_data(group.id),
+            is_new_node: !has_data(main.id),
+            replacement_timeout: main
+                .start
                 .replace_wiped
-                .then(|| main_start.bootstrap_timeout.unwrap_or(Duration::MAX)),
+                .then(|| main.start.bootstrap_timeout.unwrap_or(Duration::MAX)),
+            group,
         }))
     }
 
     /// Starts the group. Without data, that continues in the background until the cluster has a store for this node.
-    pub(crate) async fn start(
-        self,
-        main: &Node,
-        options: KvOptions,
-        archiver: Option<Arc<dyn Archiver>>,
-    ) -> Result<(), BuildError> {
-        let PreparedStore { combined, group, machine, mut start, space, has_data, is_new_node, replacement_timeout } =
-            self;
-        start.has_archive = archiver.is_some();
-        let Machine { machine, changes, .. } = machine.on_node(main.id());
+    pub(crate) async fn start(self, main: &Node) -> Result<(), BuildError> {
+        let PreparedStore { combined, group, has_data, is_new_node, replacement_timeout } = self;
         let first_entry = Box::pin(creation::first_entry(main.group().downgrade(), combined.link.clone()));
-        let starting = start_companion(main.group(), group, start, machine, first_entry);
+        let starting = group.start(Place::Beside { main, first_entry });
         let started = main.group().runtime().spawn({
-            let main_archive = coracle_node::internal::ArchiveHandle::of(main.group());
             let main = main.group().downgrade();
             let combined = combined.clone();
             async move {
-                let store = Node::new(starting.await?, changes, options, space, TransportOptions::default(), None);
-                archive::start(&store, archiver.as_ref(), Some(main_archive));
+                let store = starting.await?;
                 tokio::spawn(follow::run(main, store.clone()));
                 combined.node.get_or_init(|| store);
-                Ok::<_, StartError>(())
+                Ok::<_, BuildError>(())
             }
         });
         if has_data {
             main.group().runtime().spawn(creation::record_existing(main.group().downgrade(), combined.link.clone()));
-            if let Err(error) = started.await.unwrap_or(Err(StartError::Closed)) {
+            if let Err(error) = started.await.unwrap_or_else(|_| Err(StartError::Closed.into())) {
                 main.shutdown().await;
-                return Err(error.into());
+                return Err(error);
             }
         } else if is_new_node && main.upgrade_status().format_hold.is_none_or(|hold| hold >= FORMAT) {
             // The other members may not have enabled the store yet.

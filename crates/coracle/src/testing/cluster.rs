@@ -385,13 +385,13 @@ impl TestCluster {
         let starting = async {
             let prepared = builder.prepare().await?;
             if let (MachineChanges::Typed(link), true) =
-                (&prepared.machine.changes, index % 2 == 1 || self.initial_nodes == 1)
+                (&prepared.group.machine.changes, index % 2 == 1 || self.initial_nodes == 1)
             {
                 let mut state = self.state.lock();
                 link.set_rehearsing(state.checks_states);
                 state.rehearsing.push((index, link.clone()));
             }
-            let format_target = prepared.options.replica.format_target();
+            let format_target = prepared.process.options.replica.format_target();
             Ok::<_, BuildError>(Process { node: prepared.listen().await?, disk, transport, format_target })
         };
         let process = self.within_timeout(&format!("node {index} to start"), Box::pin(starting)).await?;
