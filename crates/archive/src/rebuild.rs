@@ -40,7 +40,7 @@ pub(crate) enum Destination<'a> {
 }
 
 impl Destination<'_> {
-    pub(crate) fn kind(&self) -> MachineKind {
+    pub(crate) fn kind(&mut self) -> MachineKind {
         match self {
             Destination::Scratch(_) => MachineKind::KeyValue,
             Destination::Machine(machine) => machine.kind(),
@@ -103,7 +103,7 @@ impl Rebuild<'_> {
         Err(damage.unwrap_or(ArchiveError::NotFound { requested: None }))
     }
 
-    pub(crate) fn install(&self, base: &Base, destination: Destination<'_>) -> Result<Rebuilt, ArchiveError> {
+    pub(crate) fn install(&self, base: &Base, mut destination: Destination<'_>) -> Result<Rebuilt, ArchiveError> {
         let head = self.archive.read_head(base)?;
         if head.machine.kind != destination.kind() {
             let expected = MachineId::new(destination.kind(), None);

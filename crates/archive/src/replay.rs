@@ -103,7 +103,7 @@ impl Replay {
         self.run(Destination::Machine(Box::new(machine)))
     }
 
-    fn run(&self, destination: Destination<'_>) -> Result<Replayed, ArchiveError> {
+    fn run(&self, mut destination: Destination<'_>) -> Result<Replayed, ArchiveError> {
         let archive = &self.archive;
         let all = archive.open()?;
         if let Some(id) = self.timelines.iter().find(|id| all.iter().all(|history| id_of(history, &all) != **id)) {

@@ -8,7 +8,7 @@ use std::{
 use coracle_core::{NodeId, Time};
 use coracle_level::{
     Error, Result, Revision,
-    internal::{Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest},
+    internal::{Comparer, ComparerOptions, ComparisonFeed, Pace},
     machine::{Comparison, Verdict},
     wire::{CommandReply, decode_reply, encode_comparison_start},
 };
@@ -46,7 +46,6 @@ pub(crate) async fn run(node: WeakGroup, feed: ComparisonFeed, options: Comparer
     let started = Instant::now();
     let mut changes = feed.subscribe();
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
-    let mut room = RoomRequest::new(feed.clone());
     let mut changed_at = started;
     let mut has_warned = false;
     // An alarm raised before startup is logged again.
@@ -70,17 +69,7 @@ pub(crate) async fn run(node: WeakGroup, feed: ComparisonFeed, options: Comparer
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
             continue;
         }
-        if status.membership.has_majority_without(status.id)
-            && let Some(command) = room.poll(Time::ZERO.plus(started.elapsed()))
-        {
-            if let Ok(Ok(reply)) = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await
-                && let Ok(CommandReply::Committed(committed)) = decode_reply(&reply.data)
-            {
-                room.on_reply(Time::ZERO.plus(started.elapsed()), committed.revision.0);
-            }
-            continue;
-        }
-        let is_busy = comparer.is_busy() || room.is_busy();
+        let is_busy = comparer.is_busy();
         let is_resting = node.is_hibernating() && !is_busy && changed_at.elapsed() >= SETTLE_TIME;
         drop(node);
         if let Some(pace) = feed.hashing() {

@@ -110,7 +110,6 @@ mod recovery;
 mod reply_expiry;
 mod runtime;
 mod settings;
-mod shrink_history;
 #[cfg(all(feature = "file-redb", feature = "sled"))]
 mod sled_state;
 mod space;
@@ -143,7 +142,7 @@ pub use recovery::{
     Backup, BackupError, BackupReader, Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode,
     StoredGroup, restore, restore_at,
 };
-pub use space::{Defragmented, DiskUsage};
+pub use space::Defragmented;
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 
 #[cfg(feature = "client")]
@@ -151,10 +150,10 @@ pub use coracle_client as client;
 pub use coracle_core as core;
 pub use coracle_level as level;
 pub use coracle_node::{
-    AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, Group, GroupOptions,
-    JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MembershipError, MessageSummary,
-    MetadataError, NodeEvent, NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics,
-    Ping, StartError, StopReason, TransferError, UpgradeStatus,
+    AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, DiskUsage, FoundingRefusal, Group,
+    GroupOptions, JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MembershipError,
+    MessageSummary, MetadataError, NodeEvent, NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress,
+    PeerStatistics, Ping, StartError, StopReason, TransferError, UpgradeStatus,
 };
 pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
 pub use coracle_node::{DeleteError, FencingToken, GroupState};

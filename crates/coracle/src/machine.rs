@@ -64,10 +64,11 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
-        let feeds = machine.store_link().and_then(|link| link.downcast::<Feeds>().ok());
+        let mut machine: Box<dyn StateMachine> = Box::new(machine);
+        let feeds = machine.link::<Feeds>();
         let size = feeds.as_ref().map(|feeds| feeds.size.clone());
-        let other = || Link::of(&machine).map_or(MachineChanges::Custom, MachineChanges::Typed);
-        Machine { changes: feeds.map_or_else(other, MachineChanges::KeyValue), size, machine: Box::new(machine) }
+        let other = || Link::of(&mut *machine).map_or(MachineChanges::Custom, MachineChanges::Typed);
+        Machine { changes: feeds.map_or_else(other, MachineChanges::KeyValue), size, machine }
     }
 
     /// Makes the state machine take part in replica comparisons as the node `id`.
@@ -88,7 +89,7 @@ impl Machine {
         mode: &BootstrapMode,
         start: &mut StartOptions,
     ) -> Result<Machine, BuildError> {
-        let kind = custom.as_ref().map_or(MachineKind::KeyValue, |custom| custom.machine.kind());
+        let kind = custom.as_mut().map_or(MachineKind::KeyValue, |custom| custom.machine.kind());
         let given = custom.as_mut().filter(|_| kind == MachineKind::Custom).map(|custom| &mut custom.machine);
         // The node checks the owner, too, but opening the key-value store already writes to the store.
         if let Some(found) = stored_machine::find(store, group, given.map(Box::as_mut))? {

@@ -117,9 +117,7 @@ impl Node {
         match changes {
             MachineChanges::KeyValue(feeds) => {
                 if space.directory.is_some() {
-                    let room = node.watch_majority_room();
-                    let bytes = feeds.history_bytes.clone();
-                    node.runtime().spawn(crate::shrink_history::run(node.downgrade(), room, space.clone(), bytes));
+                    crate::space::relief::spawn(&node, &feeds);
                 }
                 let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(feeds.procedures.clone());
                 let kv = kv.with_changes(feeds.changes.clone()).with_users(feeds.users.clone());

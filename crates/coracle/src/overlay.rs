@@ -4,7 +4,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange};
+use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange};
 use parking_lot::RwLock;
 
 /// A stopped node's key-value data, with later changes kept in memory. Nothing is written to the node's store.
@@ -94,6 +94,10 @@ impl KvStore for Overlay {
     fn replace_end(&self, applied: Index) -> Result<()> {
         self.0.write().applied = Some(applied);
         Ok(())
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
     }
 }
 

@@ -18,7 +18,7 @@ use coracle_level::{
         encode_lookup, encode_query, encode_reply, encode_update, encode_updated,
     },
 };
-use coracle_storage::{StateMachine, Store};
+use coracle_storage::{MachineRoles, StateMachine, Store};
 use coracle_storage_memory::MemoryStore;
 
 use crate::source::Source;
@@ -54,7 +54,7 @@ pub(crate) fn messages(data: &[u8]) {
             let message = source.rest();
             let command = || Entry::command(message.to_vec());
             apply_all(&mut machine, &[switch(3), command(), switch(8), command(), switch(9), command()]);
-            coracle_level::wire::may_grow(message);
+            coracle_level::wire::growth(message);
             assert!(machine.query(message).is_ok(), "an invalid query gets a response");
         }
     }

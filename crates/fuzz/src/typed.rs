@@ -10,7 +10,7 @@ use coracle_level::{
     store::{IdempotencyKey, SessionId, SessionLimits},
     wire::encode_comparison_start,
 };
-use coracle_storage::{StateMachine, StorageError};
+use coracle_storage::{MachineRoles, StateMachine, StorageError};
 use coracle_typed::{
     internal::{Dump, Encoding, Fixture, reencode},
     wire::{Cap, Command, Query, Response},

@@ -54,7 +54,7 @@ pub mod wire {
             decode_answer, decode_command, decode_found, decode_lookup, decode_query, decode_reply, decode_update,
             decode_updated, encode_answer, encode_call, encode_command, encode_command_of, encode_found, encode_lookup,
             encode_lookup_of, encode_ordered, encode_query, encode_query_of, encode_quota, encode_reply, encode_update,
-            encode_update_of, encode_updated, encode_user_command, is_user_command, may_grow, uses_margin,
+            encode_update_of, encode_updated, encode_user_command, growth, is_user_command,
         },
     };
 }

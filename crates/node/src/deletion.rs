@@ -209,7 +209,7 @@ impl Groups {
 
 fn check_support(process: &Process) -> Result<(), DeleteError> {
     let store = process.resources()?.store;
-    if store.can_delete_groups() { Ok(()) } else { Err(DeleteError::Unsupported { engine: store.engine() }) }
+    if store.roles().deletion.is_some() { Ok(()) } else { Err(DeleteError::Unsupported { engine: store.engine() }) }
 }
 
 fn is_last_member(status: &Status) -> bool {

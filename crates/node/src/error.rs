@@ -185,7 +185,7 @@ fn machine_fix(found: &MachineId, expected: &MachineId) -> &'static str {
     match found.kind {
         kind if kind == expected.kind => "set the same name with Builder::state_machine_name",
         MachineKind::KeyValue => {
-            "start the node without Builder::state_machine, forward StateMachine::kind if yours wraps LevelMachine"
+            "start the node without Builder::state_machine, forward StateMachine::roles if yours wraps LevelMachine"
         }
         _ => "start the application that wrote the data, with its Builder::state_machine",
     }

@@ -90,7 +90,7 @@ pub(crate) enum Item {
     Timeouts(Box<Config>),
     /// Free space beyond the disk reserve, once the entries up to `applied` are stored.
     DiskRoom {
-        room: crate::DiskRoom,
+        room: coracle_storage::internal::DiskRoom,
         applied: coracle_core::Index,
     },
     /// A peer's process has stopped responding or has come back, or the peer's replica has stopped.

@@ -84,8 +84,6 @@ pub use bootstrap::side_log::{has_tombstone, machine_record, record_recovery, re
 pub use cluster::bootstrap_control::BootstrapControl;
 pub use cluster::metadata::MetadataError;
 pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, LeaveOutError, Reply, RequestError};
-#[doc(hidden)]
-pub use coracle_storage::internal::DiskRoom;
 pub use deletion::DeleteError;
 pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
@@ -95,7 +93,7 @@ pub use handle::{
     upgrade::UpgradeStatus,
 };
 pub use host::Reservation;
-pub use io::disk_reserve::DiskReserve;
+pub use io::disk_reserve::{DiskReserve, DiskUsage};
 #[doc(hidden)]
 pub use io::external::ExternalDriver;
 pub use io::external::{External, ExternalError, ExternalState};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, NodeId};
-use coracle_storage::{Identity, Store, internal::RequiredFiles};
+use coracle_storage::{Identity, Store};
 use coracle_transport::{Address, Transport};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch, time::timeout};
@@ -128,8 +128,9 @@ impl Process {
 
     fn spawn_tasks(&self) {
         let disk_watch = self.disk_watch.clone();
-        self.spawn(async move { disk_watch.run().await });
-        if let Some(files) = self.store.store().and_then(|store| store.capabilities().get::<RequiredFiles>()) {
+        let store = self.store.clone();
+        self.spawn(async move { disk_watch.run(store).await });
+        if let Some(files) = self.store.store().and_then(|store| store.required_files()) {
             let host = self.host.clone();
             self.spawn(async move {
                 let path = file_watch::wait_until_missing(files).await;

@@ -134,7 +134,7 @@ pub(crate) async fn start_group(
     process: Arc<Process>,
     options: GroupOptions,
     start: StartOptions,
-    machine: Box<dyn StateMachine>,
+    mut machine: Box<dyn StateMachine>,
     owner: Owner,
     first_entry: Option<FirstEntry>,
 ) -> Result<Group, StartError> {
@@ -282,8 +282,7 @@ impl Starting {
             .map_err(|source| StartError::Environment { what: "cannot start a thread", source })?;
         replica.set_state_time(storage.state_time.clone());
         if let Some(reserve) = &self.start.disk_reserve {
-            replica.set_growth_check(reserve.may_grow);
-            replica.set_margin_check(reserve.uses_margin);
+            replica.set_growth_check(reserve.classify);
         }
         if self.start.has_archive {
             state.archive.hold.keep_after(coracle_core::Index::ZERO);
@@ -305,7 +304,13 @@ impl Starting {
     }
 
     /// Spawns the event loop, which owns the group's storage from now on.
-    fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start, kind: StartKind) -> Result<Group, StartError> {
+    fn run(
+        mut self,
+        mut machine: Box<dyn StateMachine>,
+        recovered: Start,
+        kind: StartKind,
+    ) -> Result<Group, StartError> {
+        let can_give_up = machine.streamed().is_some();
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let transport = process.transport.clone();
@@ -326,7 +331,7 @@ impl Starting {
         state.observers.publish(Detail::Changes, || Observation::Started);
         state.set_status(status.clone());
         if let Some(reserve) = start.disk_reserve {
-            process.disk_watch.watch(reserve, state.clone(), inbox.clone());
+            process.disk_watch.watch(reserve, can_give_up, state.clone(), inbox.clone());
         }
         let shared = Shared {
             inbox: inbox.clone(),

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use common::{Count, DEADLINE, stores};
 use coracle_core::{EntryBatch, GroupId, Index};
 use coracle_node::{GroupOptions, Groups, ProcessOptions};
-use coracle_storage::{Applied, InMemory, Result, SnapshotSource, StateMachine};
+use coracle_storage::{Applied, InMemory, MachineRoles, Result, SnapshotSource, StateMachine};
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 
@@ -43,6 +43,10 @@ impl StateMachine for Slow {
     }
     fn install(&mut self, index: Index, snapshot: &mut (dyn Read + '_)) -> Result<()> {
         self.0.install(index, snapshot)
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
     }
 }
 

@@ -64,9 +64,11 @@ fn recover_stores(
         check_position(&found, membership, external.position())?;
     }
     let received = machine.receiver().and_then(|receiver| receiver.received());
-    if let Some(meta) = received.as_ref().filter(|meta| is_needed(meta, &found, machine)) {
+    if let Some(meta) = received.as_ref().filter(|meta| is_needed(meta, &found, machine))
+        && let Some(streamed) = machine.streamed()
+    {
         found = continue_log(log, group, found, meta, tail_bytes_max)?;
-        machine.install_received(meta.last_included_index)?;
+        streamed.install_received(meta.last_included_index)?;
     }
     let mut damaged = snapshots.damaged()?;
     let snapshot = newest_usable(snapshots, &found, machine, &mut damaged)?;
@@ -104,7 +106,7 @@ fn recover_stores(
 }
 
 /// Checks that an application's state machine has adopted the snapshot's index, which a restore raises (C23).
-fn check_installed(machine: &dyn StateMachine, index: Index) -> Result<(), StorageError> {
+fn check_installed(machine: &mut dyn StateMachine, index: Index) -> Result<(), StorageError> {
     let applied = machine.applied().applied;
     if applied == index || machine.kind() != MachineKind::Custom {
         return Ok(());

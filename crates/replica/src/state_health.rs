@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{Index, SnapshotMeta};
-use coracle_storage::{Applied, Rebuild, SnapshotStore, StateMachine, StorageError, internal::DisposableState};
+use coracle_storage::{Applied, Health, Rebuild, SnapshotStore, StateMachine, StorageError};
 use parking_lot::Mutex;
 
 use crate::{
@@ -159,7 +159,7 @@ pub(crate) struct StateGuard {
 }
 
 impl StateGuard {
-    pub(crate) fn new(machine: &dyn StateMachine) -> StateGuard {
+    pub(crate) fn new(machine: &mut dyn StateMachine) -> StateGuard {
         let is_supported = machine.rebuild() != Rebuild::Unsupported;
         StateGuard { health: Arc::default(), is_supported, served: machine.applied().applied }
     }
@@ -195,14 +195,12 @@ impl StateGuard {
         }
     }
 
-    /// Polls for damage, and then either gives up the state or lets it do its housekeeping.
+    /// Polls for damage and for the permission to give up the state, and lets it do its housekeeping.
     fn check(&self, machine: &mut dyn StateMachine) -> Result<(), StorageError> {
-        machine.check_health()?;
-        if machine.capabilities().get::<dyn DisposableState>().is_some_and(|state| state.take_permission()) {
+        if machine.maintain()? == Health::MayDiscard {
             self.health.fence(Cause::NoRoom);
-            return Ok(());
         }
-        machine.maintain()
+        Ok(())
     }
 
     /// Looks for damage in the result of an effect.
@@ -252,22 +250,30 @@ impl StateGuard {
         snapshots: &dyn SnapshotStore,
     ) -> Result<ResetOutcome, StorageError> {
         let has_whole_log = *reset.continuable.start() == Index::ZERO;
-        let has_diverged = machine.rebuild() == Rebuild::WithoutOwnSnapshots && (reset.has_peers || has_whole_log);
-        if has_diverged || machine.rebuild() == Rebuild::GivenUp {
+        let rebuild = machine.rebuild();
+        let is_given_up = self.health.cause() == Some(Cause::NoRoom);
+        let has_diverged = rebuild == Rebuild::WithoutOwnSnapshots && (reset.has_peers || has_whole_log);
+        if has_diverged || is_given_up {
             // This comes first: after a crash, an empty state would be restored from them. They are not set aside like
             // damaged ones, because a salvage would trust their checksums.
             snapshots.keep_only(0)?;
         }
         let (&first, &last) = (reset.continuable.start(), reset.continuable.end());
-        let has_wrong_snapshots = machine.rebuild() == Rebuild::WithEarlierSnapshots;
-        let last = if has_wrong_snapshots { last.min(machine.wrong_since().prev()) } else { last };
+        let last = if let Rebuild::WithEarlierSnapshots { wrong_since } = rebuild {
+            last.min(wrong_since.prev())
+        } else {
+            last
+        };
         let snapshot = verified_snapshot(snapshots, &(first..=last))?;
         if snapshot.is_none() && !has_whole_log && !reset.has_peers {
             let why =
                 "the log is compacted, no stored snapshot covers the missing entries, and there is no other voter";
             return Ok(ResetOutcome::Refused(why.to_owned()));
         }
-        machine.set_aside(&self.health.describe(), self.served)?;
+        match machine.streamed().filter(|_| is_given_up) {
+            Some(streamed) => streamed.discard(&self.health.describe(), self.served)?,
+            None => machine.set_aside(&self.health.describe(), self.served)?,
+        }
         let snapshot = snapshot.filter(|meta| !reset.has_peers || has_room_for(machine, meta));
         if let Some(meta) = &snapshot {
             VerifyingReader::install(snapshots, meta, machine)?;

@@ -64,9 +64,9 @@ impl Default for StateTime {
 }
 
 impl StateTime {
-    pub(crate) fn of(machine: &dyn StateMachine) -> StateTime {
+    pub(crate) fn of(machine: &mut dyn StateMachine) -> StateTime {
         let time = StateTime::default();
-        if let Some(keys) = machine.capabilities().get() {
+        if let Some(keys) = machine.timed().and_then(|timed| timed.expiring_keys()) {
             time.0.expiring_keys.get_or_init(|| Keys(keys));
         }
         time.update(machine);
@@ -75,12 +75,13 @@ impl StateTime {
 
     /// Takes the values from the state machine. The completion that follows makes them visible to the replica, so their
     /// order does not matter.
-    pub(crate) fn update(&self, machine: &dyn StateMachine) {
-        self.0.size.store(machine.size_hint().unwrap_or(NONE), Ordering::Relaxed);
-        let Some(time) = machine.log_time() else { return };
-        self.0.time.store(time.as_millis(), Ordering::Relaxed);
-        self.0.deadline.store(machine.next_deadline().map_or(NONE, LogTime::as_millis), Ordering::Relaxed);
-        self.0.is_overdue.store(machine.is_overdue(), Ordering::Relaxed);
+    pub(crate) fn update(&self, machine: &mut dyn StateMachine) {
+        let Some(roles) = machine.roles() else { return };
+        self.0.size.store(roles.size_hint().unwrap_or(NONE), Ordering::Relaxed);
+        let Some(timed) = roles.timed() else { return };
+        self.0.time.store(timed.log_time().as_millis(), Ordering::Relaxed);
+        self.0.deadline.store(timed.next_deadline().map_or(NONE, LogTime::as_millis), Ordering::Relaxed);
+        self.0.is_overdue.store(timed.is_overdue(), Ordering::Relaxed);
     }
 
     /// Returns the time of the last applied time entry, or `None` if the state machine does not use the time.
@@ -103,12 +104,12 @@ impl StateTime {
         self.0.expiring_keys.get().is_some_and(|keys| keys.0.is_awaited())
     }
 
-    /// Returns the value of [`StateMachine::size_hint`].
+    /// Returns the value of [`MachineRoles::size_hint`](coracle_storage::MachineRoles::size_hint).
     pub(crate) fn size(&self) -> Option<u64> {
         Some(self.0.size.load(Ordering::Relaxed)).filter(|size| *size != NONE)
     }
 
-    /// Returns [`StateMachine::is_overdue`].
+    /// Returns [`Timed::is_overdue`](coracle_storage::Timed::is_overdue).
     pub(crate) fn is_overdue(&self) -> bool {
         self.0.is_overdue.load(Ordering::Relaxed)
     }
@@ -141,9 +142,11 @@ impl StateTime {
         self.0.current.store(time.map_or(NONE, LogTime::as_millis), Ordering::Relaxed);
     }
 
-    /// Returns the value for [`StateMachine::set_current_time`].
-    pub(crate) fn current(&self) -> Option<LogTime> {
-        read(&self.0.current)
+    /// Passes the group's current time to the state machine.
+    pub(crate) fn supply_current(&self, machine: &mut dyn StateMachine) {
+        if let Some(timed) = machine.timed() {
+            timed.set_current_time(read(&self.0.current));
+        }
     }
 }
 

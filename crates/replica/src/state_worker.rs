@@ -5,7 +5,8 @@ use std::{io, sync::Arc};
 use bytes::{Buf, Bytes};
 use coracle_core::{EntryBatch, EntryKind, Index, SnapshotMeta};
 use coracle_storage::{
-    Applied, MachineKind, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError,
+    Applied, MachineKind, MachineRoles, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine,
+    StorageError,
 };
 
 use crate::{
@@ -57,10 +58,10 @@ pub(crate) struct SnapshotWrite {
 
 impl StateWorker {
     /// Creates a worker for `machine`, which stores its snapshots in `snapshots`.
-    pub fn new(machine: Box<dyn StateMachine>, snapshots: Arc<dyn SnapshotStore>) -> StateWorker {
-        let time = StateTime::of(&*machine);
+    pub fn new(mut machine: Box<dyn StateMachine>, snapshots: Arc<dyn SnapshotStore>) -> StateWorker {
+        let time = StateTime::of(&mut *machine);
         let streams = SnapshotStreams::new(machine.receiver());
-        StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time, streams, suspension: None }
+        StateWorker { guard: StateGuard::new(&mut *machine), machine, snapshots, time, streams, suspension: None }
     }
 
     /// Returns the state machine's time, for [`Replica::set_state_time`](crate::Replica::set_state_time).
@@ -104,10 +105,10 @@ impl StateWorker {
         let done = match effect {
             StateEffect::Apply { entries } => self.apply(&entries),
             StateEffect::Query { request, query } => {
-                self.machine.set_current_time(self.time.current());
+                self.time.supply_current(&mut *self.machine);
                 self.machine.query(&query).map(|answer| Completion::Answered { request, answer })
             }
-            StateEffect::Flush => match self.machine.begin_flush() {
+            StateEffect::Flush => match self.machine.roles().map_or(Ok(None), MachineRoles::begin_flush) {
                 Ok(Some(job)) => return Work::Snapshot(SnapshotJob::flush(job)),
                 Ok(None) => self.flush(),
                 Err(error) => Err(error),
@@ -157,7 +158,7 @@ impl StateWorker {
         if let Some(completion) = self.intercept(&StateEffect::Query { request, query: query.clone() }) {
             return QueryWork::Done(completion);
         }
-        self.machine.set_current_time(self.time.current());
+        self.time.supply_current(&mut *self.machine);
         let completion = match self.machine.begin_query(&query) {
             Ok(Queried::Answer(answer)) => Completion::Answered { request, answer },
             Ok(Queried::Job(job)) => return QueryWork::Long(LongQuery { request, job, guard: self.guard.job() }),
@@ -176,7 +177,7 @@ impl StateWorker {
         }
         let completion = self.guard.intercept(effect, &mut *self.machine, &*self.snapshots)?;
         if StateHealth::is_reset(effect) {
-            self.time.update(&*self.machine);
+            self.time.update(&mut *self.machine);
         }
         Some(completion)
     }
@@ -185,9 +186,9 @@ impl StateWorker {
         let commands =
             entries.iter().flat_map(EntryBatch::entries).filter(|entry| entry.kind == EntryKind::Command).count();
         let mut replies = Vec::with_capacity(commands);
-        self.machine.set_current_time(self.time.current());
+        self.time.supply_current(&mut *self.machine);
         self.machine.apply(entries, &mut replies)?;
-        self.time.update(&*self.machine);
+        self.time.update(&mut *self.machine);
         if replies.len() != commands {
             let what = format!("the state machine returned {} replies for {commands} commands", replies.len());
             return Err(StorageError::Invalid(what));
@@ -202,14 +203,16 @@ impl StateWorker {
 
     fn install(&mut self, meta: &SnapshotMeta) -> Result<Completion, StorageError> {
         probes::SNAPSHOT_INSTALLATION.widen();
-        if self.streams.receiver_for(meta).is_some_and(|receiver| receiver.received().as_ref() == Some(meta)) {
-            self.machine.install_received(meta.last_included_index)?;
+        if self.streams.receiver_for(meta).is_some_and(|receiver| receiver.received().as_ref() == Some(meta))
+            && let Some(streamed) = self.machine.streamed()
+        {
+            streamed.install_received(meta.last_included_index)?;
             probes::SNAPSHOT_ROWS_INSTALLED.reach();
         } else {
             VerifyingReader::install(&*self.snapshots, meta, &mut *self.machine)?;
             probes::SNAPSHOT_FILE_INSTALLED.reach();
         }
-        self.time.update(&*self.machine);
+        self.time.update(&mut *self.machine);
         delete_older_snapshots(&*self.snapshots, &self.streams, self.machine.applied().applied)?;
         Ok(Completion::SnapshotInstalled { applied: self.machine.applied() })
     }
@@ -416,7 +419,7 @@ impl<'a> VerifyingReader<'a> {
 
 /// Returns whether a stored snapshot fits on the disk beside whatever the state machine has set aside, as far as that
 /// is known.
-pub(crate) fn has_room_for(machine: &dyn StateMachine, meta: &SnapshotMeta) -> bool {
+pub(crate) fn has_room_for(machine: &mut dyn StateMachine, meta: &SnapshotMeta) -> bool {
     let receiver = machine.receiver().filter(|receiver| receiver.accepts(meta));
     !receiver.is_some_and(|receiver| matches!(receiver.begin(meta, meta.size), Err(StorageError::Full { .. })))
 }

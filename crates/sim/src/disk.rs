@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId, Rng};
 use coracle_replica::{FormatLog, FormatSnapshots};
-use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store, StoreRoles};
 use parking_lot::Mutex;
 
 pub(crate) use injector::{DiskOp, FaultInjector};
@@ -164,6 +164,10 @@ impl Store for Disk {
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(self.kv_store(group))
+    }
+
+    fn roles(&self) -> StoreRoles<'_> {
+        StoreRoles::default()
     }
 }
 

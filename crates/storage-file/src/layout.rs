@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use coracle_core::GroupId;
 use coracle_storage::{
-    Durability, Identity, KvEngine, KvStore, Result, Store,
+    DiskMeasurement, Durability, Identity, KvEngine, KvStore, Result, Store,
     files::{
         Directory,
         identity::{self, IdentityFile, check_engine},
@@ -118,13 +118,19 @@ pub(crate) fn allow_deletions(file: &IdentityFile) -> Result<bool> {
 /// Adapts a complete store for use as a key-value engine.
 pub struct StoreKvEngine(pub Arc<dyn Store>);
 
+impl StoreKvEngine {
+    fn measure(&self) -> DiskMeasurement {
+        self.0.roles().volume.and_then(|volume| volume.measure().ok()).unwrap_or_default()
+    }
+}
+
 impl KvEngine for StoreKvEngine {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.0.kv(group)
     }
 
     fn can_delete_groups(&self) -> bool {
-        self.0.can_delete_groups()
+        self.0.roles().deletion.is_some()
     }
 
     fn delete_group(&self, group: GroupId) -> Result<()> {
@@ -136,19 +142,21 @@ impl KvEngine for StoreKvEngine {
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        self.0.unflushed_bytes()
+        self.measure().unflushed
     }
 
     fn reusable_bytes(&self) -> u64 {
-        self.0.reusable_bytes()
+        self.measure().reusable
     }
 
     fn state_bytes(&self) -> u64 {
-        self.0.state_bytes()
+        self.measure().state
     }
 
     fn set_reserve(&self, bytes: u64) {
-        self.0.set_reserve(bytes);
+        if let Some(volume) = self.0.roles().volume {
+            volume.set_reserve(bytes);
+        }
     }
 
     fn close(&self) {

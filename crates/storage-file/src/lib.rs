@@ -75,12 +75,12 @@ use std::{
 
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
-    Capabilities, Durability, Identity, KvEngine, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
+    Closable, DeleteGroups, DiskMeasurement, Durability, Identity, KvEngine, KvStore, LogStore, RequiredFiles, Result,
+    SnapshotStore, StorageError, Store, StoreRoles, Volume,
     files::{
         self, Directory, SnapshotDirs,
         identity::{self, IdentityFile},
     },
-    internal::RequiredFiles,
 };
 
 use crate::{
@@ -243,31 +243,6 @@ impl Store for FileStore {
         self.shared.durability
     }
 
-    fn directory(&self) -> Option<&Path> {
-        Some(self.shared.directory.path())
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default()
-            .with(Arc::new(RequiredFiles::new(&self.shared.directory, Path::new("log").join(mark::NAME))))
-    }
-
-    fn unflushed_bytes(&self) -> u64 {
-        self.shared.kv.unflushed_bytes()
-    }
-
-    fn reusable_bytes(&self) -> u64 {
-        self.shared.kv.reusable_bytes()
-    }
-
-    fn state_bytes(&self) -> u64 {
-        self.shared.kv.state_bytes()
-    }
-
-    fn set_reserve(&self, bytes: u64) {
-        self.shared.kv.set_reserve(bytes);
-    }
-
     fn identity(&self) -> Result<Option<Identity>> {
         layout::read(&self.shared.identity)
     }
@@ -296,10 +271,16 @@ impl Store for FileStore {
         if self.shared.kv.durability() < self.durability() { Ok(Arc::new(VolatileKv::new(kv))) } else { Ok(kv) }
     }
 
-    fn can_delete_groups(&self) -> bool {
-        self.shared.kv.can_delete_groups()
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = StoreRoles::default();
+        roles.volume = Some(self);
+        roles.deletion = self.shared.kv.can_delete_groups().then_some(self);
+        roles.closable = Some(self);
+        roles
     }
+}
 
+impl DeleteGroups for FileStore {
     fn delete_group(&self, group: GroupId) -> Result<()> {
         let Shared { log, identity, allows_deletions, snapshots, kv, .. } = &*self.shared;
         log.log.check()?;
@@ -315,9 +296,36 @@ impl Store for FileStore {
         }
         log.log.delete(group)
     }
+}
 
+impl Closable for FileStore {
     fn close(&self) {
         self.shared.kv.close();
+    }
+}
+
+impl Volume for FileStore {
+    fn directory(&self) -> &Path {
+        self.shared.directory.path()
+    }
+
+    fn measure(&self) -> Result<DiskMeasurement> {
+        // Read before the free space: a flush in between then counts twice, instead of not at all.
+        let unflushed = self.shared.kv.unflushed_bytes();
+        let reusable = self.shared.kv.reusable_bytes();
+        let mut disk = files::measure(self.directory())?;
+        disk.unflushed = unflushed;
+        disk.reusable = reusable;
+        disk.state = self.shared.kv.state_bytes();
+        Ok(disk)
+    }
+
+    fn set_reserve(&self, bytes: u64) {
+        self.shared.kv.set_reserve(bytes);
+    }
+
+    fn required_files(&self) -> Option<RequiredFiles> {
+        Some(RequiredFiles::new(&self.shared.directory, Path::new("log").join(mark::NAME)))
     }
 }
 

@@ -7,11 +7,13 @@ use std::sync::{
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{Capabilities, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
+use coracle_storage::{
+    Detail, KvBatch, KvRepair, KvRoles, KvStore, MakeValue, Page, Result, ScanRange, VisitRow, VisitValue,
+};
 
 /// Key-value data in a store that is less durable than the log.
 ///
-/// It reports this through [`KvStore::is_durable`]. The replica then takes a snapshot before it compacts the log, never
+/// It reports this through [`KvRoles::is_volatile`]. The replica then takes a snapshot before it compacts the log, never
 /// compacts the log beyond a snapshot, and starts from the latest one (C7).
 pub(crate) struct VolatileKv {
     kv: Arc<dyn KvStore>,
@@ -25,6 +27,7 @@ impl VolatileKv {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl KvStore for VolatileKv {
     fn applied(&self) -> Result<Option<Index>> {
         self.kv.applied()
@@ -42,16 +45,8 @@ impl KvStore for VolatileKv {
         self.kv.get(key)
     }
 
-    fn inspect(&self, key: &[u8], see: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        self.kv.inspect(key, see)
-    }
-
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         self.kv.scan(range, count_max, bytes_max)
-    }
-
-    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        self.kv.visit(range, count_max, bytes_max, visit)
     }
 
     fn flush(&self) -> Result<Index> {
@@ -73,36 +68,53 @@ impl KvStore for VolatileKv {
         Ok(())
     }
 
-    fn defragment(&self) -> Result<()> {
-        self.kv.defragment()
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = self.kv.roles();
+        roles.is_volatile = true;
+        roles.repair = roles.repair.and(Some(self));
+        // These two would report or change the flushed index without this wrapper.
+        roles.background = None;
+        roles.incoming = None;
+        roles
     }
 
-    fn enable_checksums(&self) {
-        self.kv.enable_checksums();
+    fn write_with_copies(&self, batch: KvBatch, copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
+        self.kv.write_with_copies(batch, copies, applied)
     }
 
-    fn set_aside(&self, reason: &str) -> Result<bool> {
-        let is_empty = self.kv.set_aside(reason)?;
-        if is_empty {
-            self.installed.store(0, Ordering::Relaxed);
-        }
-        Ok(is_empty)
+    fn stage(&self, key: &[u8], make: &mut MakeValue<'_>) -> Result<bool> {
+        self.kv.stage(key, make)
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.kv.capabilities()
+    fn inspect(&self, key: &[u8], detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        self.kv.inspect(key, detail, visit)
     }
 
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        self.kv.visit(range, detail, count_max, bytes_max, visit)
+    }
+
+    fn is_quick(&self, bytes: usize) -> bool {
+        self.kv.is_quick(bytes)
+    }
+}
+
+impl KvRepair for VolatileKv {
     fn check_health(&self) -> Result<()> {
         self.kv.check_health()
     }
 
-    fn never_blocks(&self) -> bool {
-        self.kv.never_blocks()
-    }
-
-    fn is_durable(&self) -> bool {
-        false
+    fn set_aside(&self, reason: &str) -> Result<()> {
+        self.kv.set_aside(reason)?;
+        self.installed.store(0, Ordering::Relaxed);
+        Ok(())
     }
 }
 
@@ -117,14 +129,14 @@ mod tests {
     #[test]
     fn c07_flush_returns_the_index_of_the_installed_snapshot() {
         let kv = VolatileKv::new(MemoryStore::new().kv(GroupId(1)).unwrap());
-        assert!(!kv.is_durable());
+        assert!(kv.roles().is_volatile);
         kv.write(Vec::new(), Index(5)).unwrap();
         assert_eq!((kv.applied().unwrap(), kv.flush().unwrap()), (Some(Index(5)), Index::ZERO));
         kv.replace_begin().unwrap();
         kv.replace_end(Index(9)).unwrap();
         kv.write(Vec::new(), Index(12)).unwrap();
         assert_eq!((kv.applied().unwrap(), kv.flush().unwrap()), (Some(Index(12)), Index(9)));
-        assert!(kv.set_aside("a test").unwrap());
+        kv.set_aside("a test").unwrap();
         assert_eq!((kv.applied().unwrap(), kv.flush().unwrap()), (Some(Index::ZERO), Index::ZERO));
     }
 }

@@ -21,7 +21,8 @@ use std::{collections::HashMap, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
-    Durability, Identity, KvStore, LogStore, MemoryKvStore, Result, SnapshotStore, StorageError, Store,
+    DeleteGroups, Durability, Identity, KvStore, LogStore, MemoryKvStore, Result, SnapshotStore, StorageError, Store,
+    StoreRoles,
 };
 use parking_lot::Mutex;
 
@@ -88,10 +89,14 @@ impl Store for MemoryStore {
         Ok(self.shared.groups.lock().entry(group).or_default().kv.clone())
     }
 
-    fn can_delete_groups(&self) -> bool {
-        true
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = StoreRoles::default();
+        roles.deletion = Some(self);
+        roles
     }
+}
 
+impl DeleteGroups for MemoryStore {
     fn delete_group(&self, group: GroupId) -> Result<()> {
         self.shared.log.delete(group);
         let deleted = self.shared.groups.lock().remove(&group);

@@ -16,8 +16,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    Capabilities, FlushJob, IncomingData, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow,
-    VisitStart, files::Directory,
+    BackgroundWrites, Detail, FlushJob, IncomingData, KvBatch, KvFiles, KvRepair, KvRoles, KvStore, MakeValue, Page,
+    Result, ScanRange, VisitRow, VisitValue, files::Directory,
 };
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -172,48 +172,8 @@ impl Handle {
 
 // A method that is not forwarded would silently fall back to its default.
 #[warn(clippy::missing_trait_methods)]
+#[deny(clippy::missing_trait_methods)]
 impl KvStore for Handle {
-    fn set_aside(&self, reason: &str) -> Result<bool> {
-        let mut groups = self.engines.groups.lock();
-        let old = self.read().engine.clone();
-        // If this check fails, the engine has stopped, and `successor` handles that.
-        if old.shared.has_other_groups(self.group).unwrap_or(false) && old.shared.check().is_ok() {
-            drop(groups);
-            match self.set_group_aside(reason) {
-                Err(_) if old.shared.check().is_err() => groups = self.engines.groups.lock(),
-                result => return result.map(|()| true),
-            }
-        }
-        let new = Attached::new(self.engines.successor(&old, reason)?, self.group)?;
-        // Calls in progress return soon, because their engine has stopped.
-        let mut attached = self.attached.write();
-        *attached = Attached { generation: attached.generation + 1, ..new };
-        groups.insert(self.group, Arc::downgrade(&self.attached));
-        Ok(true)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.read().kv.capabilities()
-    }
-
-    fn check_health(&self) -> Result<()> {
-        self.read().engine.shared.check()
-    }
-
-    fn begin_flush(&self) -> Result<Option<FlushJob>> {
-        let attached = self.read();
-        let Some(job) = attached.kv.begin_flush()? else { return Ok(None) };
-        let generation = attached.generation;
-        let attached = self.attached.clone();
-        let engines = self.engines.clone();
-        Ok(Some(Box::new(move || {
-            let flushed = job();
-            engines.delete_superseded();
-            // Neither an index nor an error from the old data says anything about the new data.
-            if generation == attached.read().generation { flushed } else { Ok(Index::ZERO) }
-        })))
-    }
-
     fn applied(&self) -> Result<Option<Index>> {
         self.read().kv.applied()
     }
@@ -224,10 +184,6 @@ impl KvStore for Handle {
 
     fn write_with_copies(&self, batch: KvBatch, copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
         self.read().kv.write_with_copies(batch, copies, applied)
-    }
-
-    fn incoming(&self) -> Option<&dyn IncomingData> {
-        Some(self)
     }
 
     fn update(&self, key: &[u8], applied: Index, make: &mut MakeValue<'_>) -> Result<bool> {
@@ -242,34 +198,8 @@ impl KvStore for Handle {
         self.read().kv.get(key)
     }
 
-    fn inspect(&self, key: &[u8], visit: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        self.read().kv.inspect(key, visit)
-    }
-
-    fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        self.read().kv.inspect_start(key, visit)
-    }
-
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         self.read().kv.scan(range, count_max, bytes_max)
-    }
-
-    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        self.read().kv.visit(range, count_max, bytes_max, visit)
-    }
-
-    fn visit_starts(
-        &self,
-        range: &ScanRange,
-        count_max: usize,
-        bytes_max: usize,
-        visit: &mut VisitStart<'_>,
-    ) -> Result<()> {
-        self.read().kv.visit_starts(range, count_max, bytes_max, visit)
-    }
-
-    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        self.read().kv.visit_keys(range, count_max, visit)
     }
 
     fn flush(&self) -> Result<Index> {
@@ -292,6 +222,56 @@ impl KvStore for Handle {
         Ok(())
     }
 
+    fn is_quick(&self, bytes: usize) -> bool {
+        self.read().kv.is_quick(bytes)
+    }
+
+    fn inspect(&self, key: &[u8], detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        self.read().kv.inspect(key, detail, visit)
+    }
+
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        self.read().kv.visit(range, detail, count_max, bytes_max, visit)
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.background = Some(self);
+        roles.incoming = Some(self);
+        roles.files = Some(self);
+        roles.repair = Some(self);
+        roles
+    }
+}
+
+impl BackgroundWrites for Handle {
+    fn begin_flush(&self) -> Result<FlushJob> {
+        let attached = self.read();
+        let job = attached.kv.begin_flush()?;
+        let generation = attached.generation;
+        let attached = self.attached.clone();
+        let engines = self.engines.clone();
+        Ok(Box::new(move || {
+            let flushed = job();
+            engines.delete_superseded();
+            // Neither an index nor an error from the old data says anything about the new data.
+            if generation == attached.read().generation { flushed } else { Ok(Index::ZERO) }
+        }))
+    }
+
+    fn is_congested(&self) -> bool {
+        self.read().kv.is_congested()
+    }
+}
+
+impl KvFiles for Handle {
     fn defragment(&self) -> Result<()> {
         let engine = self.read().engine.clone();
         engine.shared.defragment()
@@ -300,21 +280,30 @@ impl KvStore for Handle {
     fn enable_checksums(&self) {
         self.read().engine.shared.maintenance.enable_checksums();
     }
+}
 
-    fn never_blocks(&self) -> bool {
-        false
+impl KvRepair for Handle {
+    fn check_health(&self) -> Result<()> {
+        self.read().engine.shared.check()
     }
 
-    fn is_quick(&self, bytes: usize) -> bool {
-        self.read().kv.is_quick(bytes)
-    }
-
-    fn is_congested(&self) -> bool {
-        self.read().kv.is_congested()
-    }
-
-    fn is_durable(&self) -> bool {
-        true
+    fn set_aside(&self, reason: &str) -> Result<()> {
+        let mut groups = self.engines.groups.lock();
+        let old = self.read().engine.clone();
+        // If this check fails, the engine has stopped, and `successor` handles that.
+        if old.shared.has_other_groups(self.group).unwrap_or(false) && old.shared.check().is_ok() {
+            drop(groups);
+            match self.set_group_aside(reason) {
+                Err(_) if old.shared.check().is_err() => groups = self.engines.groups.lock(),
+                result => return result,
+            }
+        }
+        let new = Attached::new(self.engines.successor(&old, reason)?, self.group)?;
+        // Calls in progress return soon, because their engine has stopped.
+        let mut attached = self.attached.write();
+        *attached = Attached { generation: attached.generation + 1, ..new };
+        groups.insert(self.group, Arc::downgrade(&self.attached));
+        Ok(())
     }
 }
 

@@ -14,12 +14,13 @@
 //! | `NAME.new` | A database whose creation was interrupted |
 //! | `NAME.copy` | A copy that replaces the database when it is complete |
 //! | `NAME.damaged` | A database in which damage was found while it was open |
-//! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](KvStore::set_aside) |
+//! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](coracle_storage::KvRepair::set_aside) |
 //! | `STEM.orphaned.values/` | The last value log that was found without its database |
 //!
 //! A database that is renamed takes its `.values` directory along.
 //!
-//! Every row has a checksum, and after [`KvStore::enable_checksums`] so does every page. A background thread scrubs the
+//! Every row has a checksum, and after [`enable_checksums`](coracle_storage::KvFiles::enable_checksums) so does every
+//! page. A background thread scrubs the
 //! file and shrinks it after deletes. If the disk is full, commits wait for space and [`KvEngine::check_space`] returns
 //! an error in the meantime. After any other write or sync failure, the engine rejects all calls.
 //!

@@ -9,7 +9,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    Capabilities, CountKeys, KvBatch, KvOp, KvStore, Page, Prefetch, Result, ScanRange, StorageError,
+    CountKeys, Detail, KvBatch, KvOp, KvRepair, KvRoles, KvStore, Page, Result, ScanRange, StorageError, ValueStart,
+    VisitRow,
 };
 use parking_lot::Mutex;
 use redis::Value;
@@ -43,7 +44,7 @@ pub(crate) struct RedisKv {
     meta_key: String,
     order_key: String,
     values_key: String,
-    prefetched: Arc<Prefetched>,
+    prefetched: Prefetched,
     state: Mutex<State>,
 }
 
@@ -72,7 +73,7 @@ impl RedisKv {
         let values_key = format!("{meta_key}:values");
         Ok(RedisKv {
             lane: Lane::new(format!("kv:{group}")),
-            prefetched: Arc::new(Prefetched::new(server.clone(), [order_key.clone(), values_key.clone()])),
+            prefetched: Prefetched::new(server.clone(), [order_key.clone(), values_key.clone()]),
             order_key,
             values_key,
             state: Mutex::new(State { applied: Index(applied), is_replacing: *replacing != Value::Nil }),
@@ -249,13 +250,6 @@ impl KvStore for RedisKv {
         }
     }
 
-    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        for key in self.query(range, &bounds(range), (count_max.max(1), PAGE_BYTES), false)? {
-            visit(&reply::bytes(key).map_err(|what| self.server.malformed(&what))?.unwrap_or_default());
-        }
-        Ok(())
-    }
-
     fn flush(&self) -> Result<Index> {
         self.server.check_open()?;
         let state = self.state.lock();
@@ -308,7 +302,42 @@ impl KvStore for RedisKv {
         Ok(())
     }
 
-    fn set_aside(&self, reason: &str) -> Result<bool> {
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        if detail != Detail::Key {
+            self.scan(range, count_max, bytes_max)?
+                .iter()
+                .for_each(|(key, value)| visit(key, ValueStart::whole(value)));
+            return Ok(());
+        }
+        for key in self.query(range, &bounds(range), (count_max.max(1), PAGE_BYTES), false)? {
+            let key = reply::bytes(key).map_err(|what| self.server.malformed(&what))?;
+            visit(&key.unwrap_or_default(), ValueStart::whole(&[]));
+        }
+        Ok(())
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.repair = Some(self);
+        roles.prefetch = Some(&self.prefetched);
+        roles.counter = self.server.can_count.load(Ordering::Relaxed).then_some(self);
+        roles
+    }
+}
+
+impl KvRepair for RedisKv {
+    fn check_health(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<()> {
         let mut state = self.state.lock();
         let kept = self.aside_prefix()?;
         let mut commands = Commands::default();
@@ -319,26 +348,11 @@ impl KvStore for RedisKv {
         self.commit(commands, None)?;
         *state = State::default();
         tracing::warn!(reason, kept, "set the key-value data aside");
-        Ok(true)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        let offered = Capabilities::default().with::<dyn Prefetch>(self.prefetched.clone());
-        if !self.server.can_count.load(Ordering::Relaxed) {
-            return offered;
-        }
-        let counter = KeyCounter { server: self.server.clone(), order_key: self.order_key.clone() };
-        offered.with::<dyn CountKeys>(Arc::new(counter))
+        Ok(())
     }
 }
 
-/// Counts keys by their ranks in the sorted set, in logarithmic time.
-struct KeyCounter {
-    server: Arc<Server>,
-    order_key: String,
-}
-
-impl CountKeys for KeyCounter {
+impl CountKeys for RedisKv {
     fn count_keys(&self, range: &ScanRange) -> Result<u64> {
         let mut commands = Commands::default();
         commands.push(permissions::COUNT, &self.order_key, KeyType::SortedSet, bounds(range));

@@ -28,7 +28,7 @@
 //! Opening fails if writes would not survive a power loss, unless
 //! [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set. A server whose eviction policy can evict
 //! keys without a TTL is always rejected, and so is one that denies a command that the store needs.
-//! [`durability_doubt`](coracle_storage::Store::durability_doubt) reports properties that the server does not expose.
+//! [`durability_doubt`](RemoteStore::durability_doubt) reports properties that the server does not expose.
 //!
 //! # Lost connections and lost data
 //!
@@ -100,7 +100,10 @@ use std::{
 };
 
 use coracle_core::{ClusterId, GroupId};
-use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store};
+use coracle_storage::{
+    Closable, DeleteGroups, Durability, Identity, KvStore, LogStore, RemoteStore, Result, SnapshotStore, StorageError,
+    Store, StoreRoles,
+};
 use parking_lot::Mutex;
 use redis::{ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, TlsCertificates};
 
@@ -309,24 +312,12 @@ impl fmt::Debug for RedisStore {
 }
 
 impl Store for RedisStore {
-    fn close(&self) {
-        RedisStore::close(self);
-    }
-
-    fn may_answer(&self) -> bool {
-        self.shared.server.may_answer()
-    }
-
     fn engine(&self) -> &'static str {
         ENGINE
     }
 
     fn durability(&self) -> Durability {
         self.shared.server.state().guarantees.durability
-    }
-
-    fn durability_doubt(&self) -> Option<&'static str> {
-        self.shared.server.state().guarantees.doubt()
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
@@ -355,10 +346,6 @@ impl Store for RedisStore {
         Ok(opened)
     }
 
-    fn has_begun_snapshot(&self, group: GroupId) -> Result<bool> {
-        RedisSnapshots::has_catalog(&self.shared.server, group)
-    }
-
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         let mut kv = self.shared.kv.lock();
         if let Some(found) = kv.get(&group) {
@@ -369,10 +356,16 @@ impl Store for RedisStore {
         Ok(opened)
     }
 
-    fn can_delete_groups(&self) -> bool {
-        true
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = StoreRoles::default();
+        roles.remote = Some(self);
+        roles.deletion = Some(self);
+        roles.closable = Some(self);
+        roles
     }
+}
 
+impl DeleteGroups for RedisStore {
     /// Deletes all keys in one script. The group's lanes stay, because a missing lane counts as lost writes.
     fn delete_group(&self, group: GroupId) -> Result<()> {
         let Shared { server, log, kv, snapshots, .. } = &*self.shared;
@@ -382,6 +375,26 @@ impl Store for RedisStore {
         RedisSnapshots::push_deletion(server, group, &mut commands)?;
         RedisKv::push_deletion(server, group, &mut commands);
         log.delete(group, commands)
+    }
+}
+
+impl Closable for RedisStore {
+    fn close(&self) {
+        RedisStore::close(self);
+    }
+}
+
+impl RemoteStore for RedisStore {
+    fn durability_doubt(&self) -> Option<&'static str> {
+        self.shared.server.state().guarantees.doubt()
+    }
+
+    fn may_answer(&self) -> bool {
+        self.shared.server.may_answer()
+    }
+
+    fn has_begun_snapshot(&self, group: GroupId) -> Result<bool> {
+        RedisSnapshots::has_catalog(&self.shared.server, group)
     }
 }
 

@@ -11,7 +11,10 @@ use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError, files::codec};
+use coracle_storage::{
+    Detail, KvBatch, KvOp, KvRepair, KvRoles, KvStore, Page, Result, ScanRange, StorageError, ValueStart, VisitRow,
+    files::codec,
+};
 use parking_lot::{RwLock, RwLockWriteGuard};
 use sled::{Batch, IVec};
 
@@ -307,15 +310,6 @@ impl KvStore for SledKv {
         Ok(page)
     }
 
-    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        let mut count = 0;
-        self.merge(range, |key, _| {
-            visit(key);
-            count += 1;
-            Ok(count < count_max)
-        })
-    }
-
     fn flush(&self) -> Result<Index> {
         let mut memory = self.memory_mut(false)?;
         let applied = memory.check_replacing(false)?;
@@ -359,13 +353,47 @@ impl KvStore for SledKv {
         self.set_state(&mut memory, State { applied: Some(applied) })
     }
 
-    fn set_aside(&self, reason: &str) -> Result<bool> {
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        if detail != Detail::Key {
+            self.scan(range, count_max, bytes_max)?
+                .iter()
+                .for_each(|(key, value)| visit(key, ValueStart::whole(value)));
+            return Ok(());
+        }
+        let mut count = 0;
+        self.merge(range, |key, _| {
+            visit(key, ValueStart::whole(&[]));
+            count += 1;
+            Ok(count < count_max)
+        })
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.repair = Some(self);
+        roles
+    }
+}
+
+impl KvRepair for SledKv {
+    fn check_health(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<()> {
         // Pending changes may touch damaged rows. They are still in the log, so the copy can do without them.
         let _ = self.write_pending(&mut self.memory.write());
         let tree = self.copy_aside()?;
         tracing::warn!(reason, tree, "set {} aside", self.place);
         self.replace_begin()?;
-        self.replace_end(Index::ZERO).map(|()| true)
+        self.replace_end(Index::ZERO)
     }
 }
 

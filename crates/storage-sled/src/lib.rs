@@ -57,9 +57,9 @@ use std::{
 
 use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
-    Capabilities, Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
+    DeleteGroups, DiskMeasurement, Durability, Identity, KvStore, LogStore, RequiredFiles, Result, SnapshotStore,
+    StorageError, Store, StoreRoles, Volume,
     files::{self, SnapshotDirs, identity},
-    internal::RequiredFiles,
 };
 use parking_lot::Mutex;
 
@@ -164,14 +164,6 @@ impl Store for SledStore {
         self.shared.durability
     }
 
-    fn directory(&self) -> Option<&Path> {
-        Some(&self.shared.path)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with(Arc::new(RequiredFiles::new(self.shared.engine.directory(), "db")))
-    }
-
     fn identity(&self) -> Result<Option<Identity>> {
         self.shared.identity.file.read()
     }
@@ -205,10 +197,15 @@ impl Store for SledStore {
         Ok(opened)
     }
 
-    fn can_delete_groups(&self) -> bool {
-        true
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = StoreRoles::default();
+        roles.volume = Some(self);
+        roles.deletion = Some(self);
+        roles
     }
+}
 
+impl DeleteGroups for SledStore {
     fn delete_group(&self, group: GroupId) -> Result<()> {
         let Shared { log, kv, snapshots, engine, .. } = &*self.shared;
         engine.check()?;
@@ -220,6 +217,22 @@ impl Store for SledStore {
         kv::delete(engine, group)?;
         log.delete(group)?;
         engine.sync()
+    }
+}
+
+impl Volume for SledStore {
+    fn directory(&self) -> &Path {
+        &self.shared.path
+    }
+
+    fn measure(&self) -> Result<DiskMeasurement> {
+        files::measure(&self.shared.path)
+    }
+
+    fn set_reserve(&self, _: u64) {}
+
+    fn required_files(&self) -> Option<RequiredFiles> {
+        Some(RequiredFiles::new(self.shared.engine.directory(), "db"))
     }
 }
 

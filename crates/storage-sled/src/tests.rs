@@ -3,7 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use coracle_core::{Index, LogRead};
-use coracle_storage::conformance::{self, Subject};
+use coracle_storage::{
+    DeleteGroups,
+    conformance::{self, Subject},
+};
 
 use super::*;
 use crate::engine::tests::open_faulty;

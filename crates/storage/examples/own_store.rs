@@ -11,8 +11,8 @@ use coracle_core::{
     Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, SnapshotMeta, Term,
 };
 use coracle_storage::{
-    Bounded, Durability, Identity, KvBatch, KvOp, KvStore, LogBatch, LogShape, LogStore, Page, RecoveredLog, Result,
-    ScanRange, SnapshotStore, SnapshotWriter, StorageError, Store,
+    Bounded, Durability, Identity, KvBatch, KvOp, KvRoles, KvStore, LogBatch, LogShape, LogStore, Page, RecoveredLog,
+    Result, ScanRange, SnapshotStore, SnapshotWriter, StorageError, Store, StoreRoles,
     conformance::{self, Subject},
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -88,6 +88,10 @@ impl Store for Maps {
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(Arc::new(GroupStore { maps: self.clone(), group }))
+    }
+
+    fn roles(&self) -> StoreRoles<'_> {
+        StoreRoles::default()
     }
 }
 
@@ -264,6 +268,10 @@ impl KvStore for GroupStore {
             (data.applied, data.is_replacing) = (applied, false);
             Ok(())
         })
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
     }
 }
 

@@ -11,7 +11,7 @@
 //! | [`log_store`] | Atomic writes for one group and for a hundred; truncation, compaction and repair; read limits, including during writes; rejection of invalid batches |
 //! | [`kv_store`] | Batches are atomic with their applied index, even after a crash; forward and reverse scans, also over generated keys with long runs of 0xff; empty, large and oversized values; replacing all data |
 //! | [`snapshot_store`] | Reads and transfers resume after a restart; wrong sizes and checksums are rejected; old snapshots are deleted |
-//! | [`groups`] | Cluster IDs of many groups, set concurrently; deleting a group, if the store [supports it](Store::can_delete_groups) |
+//! | [`groups`] | Cluster IDs of many groups, set concurrently; deleting a group, if the store [supports it](crate::DeleteGroups) |
 //! | [`largest_rows`] | The longest keys and values that a state machine writes, and the order of long keys; not part of [`all`] |
 //! | [`recovery`] | Corruption, torn writes, failed syncs, a full disk and opening twice; requires the optional [`Subject`] hooks |
 //!

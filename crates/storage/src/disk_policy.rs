@@ -18,20 +18,34 @@ pub struct DiskPolicy {
     pub reserve_bytes: u64,
 }
 
-/// A disk's free space and the claims on it, in bytes.
+/// A disk's free space and a store's claims on it, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
 pub struct DiskMeasurement {
+    /// Size of the volume. Some network and user-space file systems report 0, and the node then keeps no reserve.
+    pub size: u64,
     /// Free space on the volume.
     pub free: u64,
-    /// Accepted data that the store has not written yet.
+    /// Space needed for accepted data that the store has not written yet.
     pub unflushed: u64,
-    /// Size of the snapshot that compacting the log would write.
-    pub snapshot: u64,
-    /// Unused space inside the store's files.
+    /// Space from deleted data that the store will reuse before it takes more from the disk.
     pub reusable: u64,
+    /// Size of all groups' live key-value data on disk, including history.
+    pub state: u64,
 }
 
-/// The distance to each threshold, in bytes. `coracle-node` has released this type, so its fields are frozen.
+/// How much a command may add to the state, judging by the command alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Growth {
+    /// Nothing, so the command is never rejected for lack of space.
+    None,
+    /// A little. Such commands are admitted until they have used half the disk reserve.
+    Small,
+    /// Any amount. Such commands are rejected at the disk reserve.
+    Any,
+}
+
+/// The distance to each threshold, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskRoom {
     /// Free space beyond the reserve.
@@ -48,9 +62,18 @@ impl DiskRoom {
 }
 
 impl DiskPolicy {
-    /// Returns the distance to each threshold. Only a node that `can_give_up` its state has a floor.
-    pub fn room(self, disk: DiskMeasurement, can_give_up: bool) -> DiskRoom {
-        let DiskMeasurement { free, unflushed, snapshot, reusable } = disk;
+    /// Returns the reserve that a node keeps by default on a volume of this size.
+    ///
+    /// The lower bound covers new log segments, one last large write, and the pages that deletes rewrite. There is an
+    /// upper bound because a large volume may be shared, and nearly full for other reasons.
+    pub fn default_reserve(volume_bytes: u64) -> u64 {
+        (volume_bytes / 20).clamp(32 << 20, 1 << 30).min(volume_bytes / 3)
+    }
+
+    /// Returns the distance to each threshold, if compacting the log would write a snapshot of `snapshot` bytes. Only a
+    /// node that `can_give_up` its state has a floor.
+    pub fn room(self, disk: DiskMeasurement, snapshot: u64, can_give_up: bool) -> DiskRoom {
+        let DiskMeasurement { free, unflushed, reusable, .. } = disk;
         let owed = unflushed.saturating_add(snapshot);
         let floor = (self.reserve_bytes / 4).min(FLOOR_BYTES_MAX);
         DiskRoom {
@@ -98,11 +121,17 @@ mod tests {
     }
 
     #[test]
+    fn default_reserve_scales_with_the_volume() {
+        let reserves = [48, 96, 600, 10_240, 1 << 20].map(|mib: u64| DiskPolicy::default_reserve(mib << 20) >> 20);
+        assert_eq!(reserves, [16, 32, 32, 512, 1024]);
+    }
+
+    #[test]
     fn c30_thresholds_follow_the_reserve() {
         let policy = DiskPolicy { reserve_bytes: 100 };
-        let disk = DiskMeasurement { free: 200, unflushed: 10, snapshot: 20, reusable: 0 };
-        assert_eq!(policy.room(disk, true), DiskRoom { bytes: 70, margin: Some(120), above_floor: Some(165) });
-        assert_eq!(policy.room(disk, false).above_floor, None);
+        let disk = DiskMeasurement { free: 200, unflushed: 10, ..DiskMeasurement::default() };
+        assert_eq!(policy.room(disk, 20, true), DiskRoom { bytes: 70, margin: Some(120), above_floor: Some(165) });
+        assert_eq!(policy.room(disk, 20, false).above_floor, None);
         assert_eq!([100, 25, 24].map(|room| policy.history_limit(room, 8)), [None, Some(4), Some(0)]);
     }
 }

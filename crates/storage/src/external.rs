@@ -30,7 +30,6 @@ pub struct LoadedState {
 
 /// Additional methods for a state machine that keeps its state outside the node's store. Implemented by `External` in
 /// `coracle-node`.
-#[doc(hidden)]
 pub trait ExternalMachine {
     /// Returns the position that is stored with the state.
     fn position(&self) -> StatePosition;

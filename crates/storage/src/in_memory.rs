@@ -1,9 +1,14 @@
 //! State machines in memory.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::{EntryBatch, EntryKind, Index, LogTime, Term};
 
-use crate::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError};
+use crate::{
+    Applied, ExpiringKeys, MachineCall, MachineRoles, Result, SnapshotReader, SnapshotSource, StateMachine,
+    StorageError, Timed,
+};
 
 /// A command's position in the log. It is the same on every replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,10 +136,6 @@ impl<M: Machine> StateMachine for InMemory<M> {
         Ok(())
     }
 
-    fn log_time(&self) -> Option<LogTime> {
-        Some(self.time)
-    }
-
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         Ok(self.machine.query(query))
     }
@@ -163,12 +164,42 @@ impl<M: Machine> StateMachine for InMemory<M> {
         Ok(())
     }
 
+    fn is_quick(&self, _: MachineCall<'_>) -> bool {
+        self.is_inline
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
+    }
+}
+
+impl<M: Machine> MachineRoles for InMemory<M> {
     fn state_hash(&mut self) -> Option<u64> {
         Some(u64::from(crc32fast::hash(&self.save())))
     }
 
-    fn never_blocks(&self) -> bool {
-        self.is_inline
+    fn timed(&mut self) -> Option<&mut dyn Timed> {
+        Some(self)
+    }
+}
+
+impl<M: Machine> Timed for InMemory<M> {
+    fn log_time(&self) -> LogTime {
+        self.time
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
+        None
+    }
+
+    fn is_overdue(&self) -> bool {
+        false
+    }
+
+    fn set_current_time(&mut self, _: Option<LogTime>) {}
+
+    fn expiring_keys(&self) -> Option<Arc<dyn ExpiringKeys>> {
+        None
     }
 }
 
@@ -257,7 +288,7 @@ mod tests {
         apply(&mut gate, [Entry::noop(), Entry::command("enter")]);
         assert_eq!(snapshot(&mut gate), b"1100");
         gate.install(Index(9), &mut &b"77"[..]).unwrap();
-        assert_eq!((gate.log_time(), gate.machine.opens_at), (Some(LogTime::ZERO), LogTime::from_millis(77)));
+        assert_eq!((gate.log_time(), gate.machine.opens_at), (LogTime::ZERO, LogTime::from_millis(77)));
     }
 
     /// Clients may choose the beginning of a state.

@@ -21,13 +21,6 @@ pub trait SnapshotReceiver: Send + Sync {
     fn received(&self) -> Option<SnapshotMeta>;
 }
 
-/// The [capability](crate::Capabilities) to give up an intact state that leaves no room for a snapshot (C35).
-pub trait DisposableState: Send + Sync {
-    /// Returns whether the cluster has permitted that since the last call. If so, the caller must stop using the state
-    /// and [set it aside](crate::StateMachine::set_aside), which then deletes it.
-    fn take_permission(&self) -> bool;
-}
-
 /// New data that a [`KvStore`](crate::KvStore) builds beside its current data, which stays in use.
 ///
 /// [`KvStore::replace_begin`](crate::KvStore::replace_begin) discards it, and so does a restart unless it is sealed.

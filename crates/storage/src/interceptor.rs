@@ -3,11 +3,11 @@
 use std::{any::Any, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::{EntryBatch, Index, LogTime};
+use coracle_core::{EntryBatch, Index};
 
 use crate::{
-    Applied, Capabilities, ExternalMachine, FlushJob, MachineKind, Queried, Rebuild, Result, SnapshotReader,
-    SnapshotSource, StateMachine,
+    Applied, ExternalMachine, FlushJob, Health, MachineCall, MachineKind, MachineRoles, Queried, Rebuild, Rebuildable,
+    Result, SnapshotReader, SnapshotSource, StateMachine, Streamed, Timed,
 };
 
 /// Code that runs around another state machine's calls, for example to measure or audit them.
@@ -64,22 +64,21 @@ pub trait Interceptor: Send {
         inner.install(index, snapshot)
     }
 
-    /// Intercepts [`StateMachine::state_hash`].
+    /// Intercepts [`MachineRoles::state_hash`].
     fn state_hash(&mut self, inner: &mut dyn StateMachine) -> Option<u64> {
         inner.state_hash()
     }
 
-    /// Intercepts [`StateMachine::set_aside`].
+    /// Intercepts [`Rebuildable::set_aside`].
     fn set_aside(&mut self, inner: &mut dyn StateMachine, reason: &str, required: Index) -> Result<()> {
         inner.set_aside(reason, required)
     }
 
-    /// Returns whether a snapshot may stream directly into `inner`, which bypasses [`Interceptor::install`].
+    /// Returns whether a snapshot may stream directly into `inner`, and whether `inner` may discard its state to make
+    /// room for one. That bypasses [`Interceptor::install`] and [`Interceptor::set_aside`].
     ///
-    /// Keep `false` if you override `install`, or change the contents of snapshots.
-    ///
-    /// Without streaming, the key-value store on `file:` storage
-    /// needs disk space for a snapshot file beside its data, and cannot discard its data to recover from a full disk.
+    /// Keep `false` if you override those, or change the contents of snapshots. The key-value store on `file:` storage
+    /// then needs disk space for a snapshot file beside its data, and cannot recover from a full disk by itself.
     fn allows_streamed_snapshots(&self) -> bool {
         false
     }
@@ -126,107 +125,76 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
         self.interceptor.install(&mut *self.inner, index, snapshot)
     }
 
-    fn state_hash(&mut self) -> Option<u64> {
-        self.interceptor.state_hash(&mut *self.inner)
-    }
-
-    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
-        self.interceptor.set_aside(&mut *self.inner, reason, required)
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.interceptor.never_blocks() && self.inner.never_blocks()
-    }
-
-    fn is_quick(&self, bytes: usize) -> bool {
-        self.interceptor.never_blocks() && self.inner.is_quick(bytes)
+    fn is_quick(&self, call: MachineCall<'_>) -> bool {
+        self.interceptor.never_blocks() && self.inner.is_quick(call)
     }
 
     fn applied(&self) -> Applied {
         self.inner.applied()
     }
 
-    fn log_time(&self) -> Option<LogTime> {
-        self.inner.log_time()
-    }
-
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.inner.next_deadline()
-    }
-
-    fn is_overdue(&self) -> bool {
-        self.inner.is_overdue()
-    }
-
-    fn set_current_time(&mut self, time: Option<LogTime>) {
-        self.inner.set_current_time(time);
-    }
-
     fn flush(&mut self) -> Result<Index> {
         self.inner.flush()
-    }
-
-    fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
-        self.inner.begin_flush()
     }
 
     fn is_durable(&self) -> bool {
         self.inner.is_durable()
     }
 
-    fn size_hint(&self) -> Option<u64> {
-        self.inner.size_hint()
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
     }
+}
 
-    fn kind(&self) -> MachineKind {
+#[deny(clippy::missing_trait_methods)]
+impl<I: Interceptor> MachineRoles for Intercepted<I> {
+    fn kind(&mut self) -> MachineKind {
         self.inner.kind()
     }
 
-    fn is_quick_query(&self, query: &[u8]) -> bool {
-        self.inner.is_quick_query(query)
+    fn size_hint(&mut self) -> Option<u64> {
+        self.inner.roles()?.size_hint()
     }
 
-    fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {
-        self.inner.is_quick_apply(entries)
+    fn state_hash(&mut self) -> Option<u64> {
+        self.interceptor.state_hash(&mut *self.inner)
     }
 
-    fn rebuild(&self) -> Rebuild {
-        self.inner.rebuild()
+    fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
+        self.inner.roles().map_or(Ok(None), MachineRoles::begin_flush)
     }
 
-    fn wrong_since(&self) -> Index {
-        self.inner.wrong_since()
+    fn link(&mut self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.inner.roles()?.link()
     }
 
-    fn check_health(&self) -> Result<()> {
-        self.inner.check_health()
+    fn timed(&mut self) -> Option<&mut dyn Timed> {
+        self.inner.timed()
     }
 
-    fn maintain(&mut self) -> Result<()> {
-        self.inner.maintain()
+    fn rebuildable(&mut self) -> Option<&mut dyn Rebuildable> {
+        Some(self)
     }
 
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    fn receiver(&self) -> Option<Arc<dyn crate::SnapshotReceiver>> {
-        self.inner.receiver().filter(|_| self.interceptor.allows_streamed_snapshots())
-    }
-
-    fn install_received(&mut self, index: Index) -> Result<()> {
-        self.inner.install_received(index)
+    fn streamed(&mut self) -> Option<&mut dyn Streamed> {
+        self.inner.streamed().filter(|_| self.interceptor.allows_streamed_snapshots())
     }
 
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         self.inner.external()
     }
+}
 
-    fn store_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.inner.store_link()
+impl<I: Interceptor> Rebuildable for Intercepted<I> {
+    fn rebuild(&mut self) -> Rebuild {
+        self.inner.rebuild()
     }
 
-    fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.inner.typed_link()
+    fn maintain(&mut self) -> Result<Health> {
+        self.inner.maintain()
+    }
+
+    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
+        self.interceptor.set_aside(&mut *self.inner, reason, required)
     }
 }

@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 
-use crate::{Capabilities, Durability, Result, StorageError};
+use crate::{Durability, KvRoles, Result, StorageError};
 
 /// Longest key that a [`KvStore`] must accept. The key-value state machine builds its rows' keys from keys of up to
 /// 64 KiB, which escaping can double.
@@ -63,8 +63,17 @@ pub type Page = Vec<(Bytes, Bytes)>;
 /// returns `false` to leave the key unchanged.
 pub type MakeValue<'a> = dyn FnMut(Option<&[u8]>, &mut Vec<u8>) -> bool + 'a;
 
-/// Receives a row's key and value.
-pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) + 'a;
+/// How much of each value a read needs. A store that keeps large values apart from their keys can avoid reading them.
+/// It may always pass more, and passing all of a value that it has read anyway can save a second read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detail {
+    /// Nothing, so the value may appear empty.
+    Key,
+    /// Its length, and its first [`ValueStart::BYTES`].
+    Start,
+    /// All of it.
+    Value,
+}
 
 /// A value's first bytes, and its whole length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,33 +99,15 @@ impl ValueStart<'_> {
     }
 }
 
-/// Receives a row's key, and the start of its value.
-pub type VisitStart<'a> = dyn FnMut(&[u8], ValueStart<'_>) + 'a;
+/// Receives a row's key, and as much of its value as was asked for.
+pub type VisitRow<'a> = dyn FnMut(&[u8], ValueStart<'_>) + 'a;
+
+/// Receives as much of a value as was asked for, or `None` if the key is missing.
+pub type VisitValue<'a> = dyn FnMut(Option<ValueStart<'_>>) + 'a;
 
 /// The remainder of a flush in progress. Blocks until the data is durable, then returns the applied index of the last
 /// flushed batch.
 pub type FlushJob = Box<dyn FnOnce() -> Result<Index> + Send>;
-
-/// A [capability](KvStore::capabilities) of a store for which each read costs a round trip. Before it applies a run of
-/// entries, the key-value state machine names the keys that it expects to read.
-pub trait Prefetch: Send + Sync {
-    /// Reads any number of the keys ahead, and drops those of the previous call. Later reads must still see every
-    /// write. An empty list follows when the entries are applied.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn prefetch(&self, keys: &[Bytes]) -> Result<()>;
-}
-
-/// A [capability](KvStore::capabilities) of a store that can count keys without visiting them. Writes wait while a
-/// large range delete counts its keys. A wrapper that changes keys or delays writes must not forward it.
-pub trait CountKeys: Send + Sync {
-    /// Returns the number of keys that [`KvStore::scan`] would find in the range.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn count_keys(&self, range: &ScanRange) -> Result<u64>;
-}
 
 /// A node's key-value data, stored separately from its log. Each group has its own [`KvStore`].
 pub trait KvEngine: Send + Sync {
@@ -131,7 +122,7 @@ pub trait KvEngine: Send + Sync {
         false
     }
 
-    /// Durably deletes a group's data, as part of [`Store::delete_group`](crate::Store::delete_group).
+    /// Durably deletes a group's data, as part of [`DeleteGroups::delete_group`](crate::DeleteGroups::delete_group).
     ///
     /// # Errors
     /// Fails if the data cannot be deleted. The default always fails with [`StorageError::Invalid`].
@@ -158,20 +149,17 @@ pub trait KvEngine: Send + Sync {
         0
     }
 
-    /// Estimates how much space from deleted data the engine will reuse before it takes more from the disk. Must not
-    /// block on a device.
+    /// Estimates how much space from deleted data the engine will reuse before it takes more from the disk.
     fn reusable_bytes(&self) -> u64 {
         0
     }
 
-    /// Returns the size of all groups' live data, including history. Must not block on a device.
-    #[doc(hidden)]
+    /// Returns the size of all groups' live data, including history.
     fn state_bytes(&self) -> u64 {
         0
     }
 
     /// Sets the disk space that the node keeps free. Must not block on a device.
-    #[doc(hidden)]
     fn set_reserve(&self, _bytes: u64) {}
 
     /// Stops waiting for space. From now on, calls that run out of space return an error.
@@ -189,20 +177,8 @@ pub trait KvEngine: Send + Sync {
 /// [`StorageError::Invalid`] is also the answer to a `write` during a replacement, and to `replace_add` or
 /// `replace_end` outside of one.
 ///
-/// # Methods to implement
-///
-/// Only the first eight are required: [`applied`](Self::applied), [`write`](Self::write), [`get`](Self::get),
-/// [`scan`](Self::scan), [`flush`](Self::flush), [`replace_begin`](Self::replace_begin),
-/// [`replace_add`](Self::replace_add) and [`replace_end`](Self::replace_end). The others have defaults, and come in
-/// groups:
-///
-/// | To | Start with |
-/// |---|---|
-/// | Make writes cheaper | [`update`](Self::update) |
-/// | Make reads cheaper | [`inspect`](Self::inspect) |
-/// | Describe durability, and choose which thread runs a call | [`is_durable`](Self::is_durable) |
-/// | Reclaim space, and survive damage | [`defragment`](Self::defragment) |
-/// | Offer any later feature | [`capabilities`](Self::capabilities) |
+/// Optional features are [roles](KvStore::roles). The provided methods are only cheaper ways to the same results, and
+/// their defaults use the required ones, so a wrapper that omits them still sees every read and write.
 pub trait KvStore: Send + Sync {
     /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and
     /// `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is
@@ -259,14 +235,15 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be written.
     fn replace_end(&self, applied: Index) -> Result<()>;
 
-    // Cheaper writes.
+    /// Returns the optional features. A wrapper returns the inner store's, and so keeps all of them, including those
+    /// of later releases. Called often; must not block.
+    fn roles(&self) -> KvRoles<'_>;
 
     /// Like [`KvStore::write`]. Each pair in `copies` names a key in the batch, and the key that had the same value
     /// before the batch. The store may share that value instead of writing it again.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
-    #[doc(hidden)]
     fn write_with_copies(&self, batch: KvBatch, _copies: Vec<(Bytes, Bytes)>, applied: Index) -> Result<()> {
         self.write(batch, applied)
     }
@@ -290,146 +267,37 @@ pub trait KvStore: Send + Sync {
         Ok(false)
     }
 
-    // Cheaper reads.
-
     /// Calls `visit` once with the value that [`KvStore::get`] would return, without copying it if it is in memory.
     /// `visit` must not call the store.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
-    fn inspect(&self, key: &[u8], visit: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        visit(self.get(key)?.as_deref());
+    fn inspect(&self, key: &[u8], _detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        visit(self.get(key)?.as_deref().map(ValueStart::whole));
         Ok(())
     }
 
-    /// Like [`KvStore::inspect`], for a caller that needs only the value's start. A store that keeps large values apart
-    /// from their keys can avoid reading them. If it has read a value anyway, passing all of it can save a second read.
+    /// Calls `visit` with each row that [`KvStore::scan`] would return, without copying it if the store can lend it.
+    /// `visit` must not call the store. Whole values count towards `bytes_max`, but for [`Detail::Key`] a store may
+    /// ignore that limit.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
-    fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        self.inspect(key, &mut |value| visit(value.map(ValueStart::whole)))
-    }
-
-    /// Calls `visit` with each row that [`KvStore::scan`] would return. `visit` must not call the store.
-    /// A store that can lend its values does not copy them.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        self.scan(range, count_max, bytes_max)?.iter().for_each(|(key, value)| visit(key, value));
-        Ok(())
-    }
-
-    /// Like [`KvStore::visit`], for a caller that needs only each value's start. Whole values count towards
-    /// `bytes_max`.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn visit_starts(
+    fn visit(
         &self,
         range: &ScanRange,
+        _detail: Detail,
         count_max: usize,
         bytes_max: usize,
-        visit: &mut VisitStart<'_>,
+        visit: &mut VisitRow<'_>,
     ) -> Result<()> {
-        self.visit(range, count_max, bytes_max, &mut |key, value| visit(key, ValueStart::whole(value)))
-    }
-
-    /// Calls `visit` with the first keys in the range: at most `count_max`, and at least one if the range has any.
-    /// `visit` must not call the store. A store that keeps values apart from their keys does not read them.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read.
-    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        self.visit(range, count_max, 1 << 20, &mut |key, _| visit(key))
-    }
-
-    // Durability and scheduling.
-
-    /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is
-    /// not durable either, and the log must not be compacted beyond a snapshot.
-    fn is_durable(&self) -> bool {
-        true
-    }
-
-    /// Starts a flush that runs concurrently with later calls. The job may run on any thread. Returns `None` if the
-    /// store only supports [`KvStore::flush`].
-    ///
-    /// # Errors
-    /// Fails if the store has stopped.
-    fn begin_flush(&self) -> Result<Option<FlushJob>> {
-        Ok(None)
-    }
-
-    /// Returns whether reads and writes never block on a device. If so, the caller may use the store directly on its
-    /// own thread.
-    fn never_blocks(&self) -> bool {
-        false
+        self.scan(range, count_max, bytes_max)?.iter().for_each(|(key, value)| visit(key, ValueStart::whole(value)));
+        Ok(())
     }
 
     /// Returns whether the next read, and writes for entries totaling `bytes`, will complete without blocking on a
-    /// device, even if other calls might block.
-    fn is_quick(&self, bytes: usize) -> bool {
-        let _ = bytes;
-        self.never_blocks()
-    }
-
-    /// Returns whether writes are about to outpace the store's background work, and will then have to wait for it.
-    /// Writes that can be postponed should leave the remaining room to clients.
-    fn is_congested(&self) -> bool {
+    /// device, even if other calls might block. If so, the caller may make them on the thread that sends heartbeats.
+    fn is_quick(&self, _bytes: usize) -> bool {
         false
-    }
-
-    // Disk space and damage.
-
-    /// Returns the interface for building new data while the current data stays in use, if the store has one.
-    #[doc(hidden)]
-    fn incoming(&self) -> Option<&dyn crate::IncomingData> {
-        None
-    }
-
-    /// Returns the space used by deleted data to the file system, blocking until done. Other threads may keep reading
-    /// and writing. Does nothing if the store has no unused space.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be read or written.
-    fn defragment(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Allows the store to add page checksums to its files in the background, after which versions older than cluster
-    /// format 9 cannot open them. A state machine calls this whenever it finds that it has applied format 9 or later.
-    fn enable_checksums(&self) {}
-
-    /// Moves the current data aside under another name, and continues with empty data at applied index 0; existing
-    /// handles stay valid. This works both after damage has stopped the store and on a healthy store whose replica has
-    /// diverged. `reason` is logged. Returns `false` and changes nothing if the store cannot move its data aside. An
-    /// in-memory store may drop the data instead.
-    ///
-    /// Groups that share a damaged file all lose their data: each of the others fails with
-    /// [`StorageError::Damaged`] until it also calls this method. A flush job that spans
-    /// this call returns index 0.
-    ///
-    /// # Errors
-    /// Fails if the store stopped for a reason other than damage, if too much data has already been set aside, or if
-    /// the empty data cannot be created.
-    fn set_aside(&self, _reason: &str) -> Result<bool> {
-        Ok(false)
-    }
-
-    /// Checks that the store has not stopped, for example because a scrub found damage. Never blocks on a device.
-    ///
-    /// # Errors
-    /// Returns the error that stopped the store.
-    fn check_health(&self) -> Result<()> {
-        Ok(())
-    }
-
-    // The extension point. New features go here instead of adding methods.
-
-    /// Returns the optional interfaces that this store offers. A wrapper must forward it. Must not block.
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default()
     }
 }

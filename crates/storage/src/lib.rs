@@ -6,7 +6,7 @@
 //! Raw state machines implement [`StateMachine`]. Most applications use the `coracle` crate's `typed` module instead,
 //! which adds encoding, retries and snapshots. To wrap another state machine, implement [`Interceptor`].
 //!
-//! Each of the large traits starts with its few required methods. New optional features are [`Capabilities`].
+//! Optional features are roles: see [`MachineRoles`], [`StoreRoles`] and [`KvRoles`].
 //!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 //!
@@ -44,7 +44,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod capabilities;
 mod checksum;
 mod consistency;
 mod disk_policy;
@@ -60,6 +59,7 @@ mod machine;
 mod machine_id;
 mod own_log;
 mod required_files;
+mod roles;
 mod shape;
 mod snapshot;
 mod store;
@@ -78,28 +78,30 @@ pub mod internal;
 #[cfg(feature = "rows")]
 mod rows;
 
-pub use capabilities::{Capabilities, ExpiringKeys};
 #[doc(hidden)]
 pub use checksum::crc32;
 pub use consistency::Consistency;
+pub use disk_policy::{DiskMeasurement, Growth};
 #[doc(hidden)]
 pub use error::panic_message;
 pub use error::{Result, StorageError};
-#[doc(hidden)]
-pub use external::ExternalMachine;
-pub use external::{LoadedState, StatePosition};
+pub use external::{ExternalMachine, LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
-#[doc(hidden)]
 pub use incoming::{IncomingData, SnapshotReceiver};
 pub use interceptor::{Intercepted, Interceptor};
 pub use kv::{
-    CountKeys, FlushJob, KV_COMPATIBLE_KEY_BYTES_MAX, KV_KEY_BYTES_MAX, KV_VALUE_BYTES_MAX, KvBatch, KvEngine, KvOp,
-    KvStore, MakeValue, Page, Prefetch, ScanRange, ValueStart, VisitRow, VisitStart,
+    Detail, FlushJob, KV_COMPATIBLE_KEY_BYTES_MAX, KV_KEY_BYTES_MAX, KV_VALUE_BYTES_MAX, KvBatch, KvEngine, KvOp,
+    KvStore, MakeValue, Page, ScanRange, ValueStart, VisitRow, VisitValue,
 };
 pub use log::{LogBatch, LogStore, RecoveredLog};
-pub use machine::{Applied, Queried, QueryJob, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
+pub use machine::{Applied, MachineCall, Queried, QueryJob, SnapshotReader, SnapshotSource, StateMachine};
 pub use machine_id::{MachineId, MachineKind};
 pub use own_log::OwnLog;
+pub use required_files::RequiredFiles;
+pub use roles::{
+    BackgroundWrites, Closable, CountKeys, DeleteGroups, ExpiringKeys, Health, KvFiles, KvRepair, KvRoles,
+    MachineRoles, Prefetch, Rebuild, Rebuildable, RemoteStore, StoreRoles, Streamed, Timed, Volume,
+};
 #[cfg(feature = "rows")]
 pub use rows::Rows;
 #[cfg(feature = "rows")]

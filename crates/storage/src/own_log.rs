@@ -1,10 +1,10 @@
 //! A store for which an application supplies only the log.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use coracle_core::{ClusterId, GroupId};
 
-use crate::{Capabilities, Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use crate::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store, StoreRoles};
 
 /// Combines an application's own [`LogStore`] with another store, which keeps the identity, the snapshots and the
 /// key-value data.
@@ -24,6 +24,7 @@ impl OwnLog {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Store for OwnLog {
     fn log(&self) -> Arc<dyn LogStore> {
         self.log.clone()
@@ -53,47 +54,11 @@ impl Store for OwnLog {
         self.rest.kv(group)
     }
 
-    fn durability_doubt(&self) -> Option<&'static str> {
-        self.rest.durability_doubt()
-    }
-
-    fn may_answer(&self) -> bool {
-        self.rest.may_answer()
-    }
-
-    fn close(&self) {
-        self.rest.close();
-    }
-
     fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
         self.rest.set_cluster(group, cluster)
     }
 
-    fn has_begun_snapshot(&self, group: GroupId) -> Result<bool> {
-        self.rest.has_begun_snapshot(group)
-    }
-
-    fn directory(&self) -> Option<&Path> {
-        self.rest.directory()
-    }
-
-    fn unflushed_bytes(&self) -> u64 {
-        self.rest.unflushed_bytes()
-    }
-
-    fn reusable_bytes(&self) -> u64 {
-        self.rest.reusable_bytes()
-    }
-
-    fn state_bytes(&self) -> u64 {
-        self.rest.state_bytes()
-    }
-
-    fn set_reserve(&self, bytes: u64) {
-        self.rest.set_reserve(bytes);
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.rest.capabilities()
+    fn roles(&self) -> StoreRoles<'_> {
+        StoreRoles { deletion: None, ..self.rest.roles() }
     }
 }

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-/// A [capability](crate::Capabilities) of stores in a directory. The node checks that their paths keep leading to the
-/// store's files.
+/// The essential files of a store in a directory. The node checks that their paths keep leading to them.
 #[derive(Debug)]
 pub struct RequiredFiles {
     paths: [PathBuf; 2],

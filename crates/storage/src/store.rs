@@ -1,12 +1,12 @@
 //! The store of a node, and its identity.
 
-use std::{collections::BTreeMap, fmt, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{Capabilities, KvStore, LogStore, Result, SnapshotStore, StorageError};
+use crate::{KvStore, LogStore, Result, SnapshotStore, StorageError, StoreRoles};
 
 /// The kinds of failure that an acknowledged write survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -96,18 +96,7 @@ impl From<StoredIdentity> for Identity {
 /// is dropped. A location can be open only once at a time. A durable store acknowledges data only after a sync that
 /// started after the write.
 ///
-/// # Methods to implement
-///
-/// Only the first seven are required: [`engine`](Self::engine), [`durability`](Self::durability),
-/// [`identity`](Self::identity), [`set_identity`](Self::set_identity), [`log`](Self::log),
-/// [`snapshots`](Self::snapshots) and [`kv`](Self::kv). The others have defaults, and come in groups:
-///
-/// | To | Start with |
-/// |---|---|
-/// | Report doubts about durability or ownership | [`durability_doubt`](Self::durability_doubt) |
-/// | Host many groups | [`set_cluster`](Self::set_cluster) |
-/// | Keep a disk reserve | [`directory`](Self::directory) |
-/// | Offer any later feature | [`capabilities`](Self::capabilities) |
+/// Optional features, such as the disk reserve and deleting groups, are [roles](Store::roles).
 pub trait Store: Send + Sync {
     /// Returns the engine name as it appears in the storage URL, for example `memory` or `sled`.
     fn engine(&self) -> &'static str;
@@ -144,26 +133,9 @@ pub trait Store: Send + Sync {
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
-    // Durability and ownership.
-
-    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if
-    /// there is one. Must not block.
-    fn durability_doubt(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often;
-    /// must not block.
-    fn may_answer(&self) -> bool {
-        true
-    }
-
-    /// Closes the store, so that calls that are waiting for a server or device return [`StorageError::Stopped`]. Each
-    /// later call is either carried out, or refused with that error and without any effect. A node calls this after
-    /// shutting down, possibly twice. Stores whose calls never block for long need not implement it.
-    fn close(&self) {}
-
-    // Groups.
+    /// Returns the optional features. A wrapper returns the inner store's, and so keeps all of them, including those
+    /// of later releases. Called often; must not block.
+    fn roles(&self) -> StoreRoles<'_>;
 
     /// Adds or replaces one entry of [`Identity::clusters`]. It is durable when this method returns.
     ///
@@ -180,74 +152,5 @@ pub trait Store: Send + Sync {
         let mut identity = self.identity()?.ok_or_else(StorageError::no_identity)?;
         identity.clusters.insert(group, cluster);
         self.set_identity(&identity)
-    }
-
-    /// Returns whether the store contains any trace of a snapshot for a group. In a store without an identity, this
-    /// indicates an incomplete restore from backup, and the node refuses to start. The default returns `false`, which
-    /// skips that check.
-    ///
-    /// # Errors
-    /// Fails if the snapshots cannot be read.
-    fn has_begun_snapshot(&self, _group: GroupId) -> Result<bool> {
-        Ok(false)
-    }
-
-    /// Returns whether the store implements [`Store::delete_group`]. Must not block.
-    fn can_delete_groups(&self) -> bool {
-        false
-    }
-
-    /// Deletes a group's log, snapshots and key-value data, and releases their space. Afterwards the group reads as
-    /// never written, even after a crash, and can be written again from scratch. The identity and all other logs are
-    /// unchanged, and other groups may be in use during the call.
-    ///
-    /// The caller must not use the group during the call, nor any of its earlier snapshot or key-value handles
-    /// afterwards. If a crash or an error interrupts the call, any part of the data may remain until the call is
-    /// repeated. Deleting a group that has no data is not an error.
-    ///
-    /// Raise the [cluster format](Identity::raise_format) to 6 first: older versions may be unable to read a store
-    /// from which a group was deleted.
-    ///
-    /// # Errors
-    /// Fails if the data cannot be deleted. The default always fails with [`StorageError::Invalid`].
-    fn delete_group(&self, group: GroupId) -> Result<()> {
-        let engine = self.engine();
-        Err(StorageError::Invalid(format!(
-            "cannot delete group {group}: deleting groups is not supported by {engine} storage"
-        )))
-    }
-
-    // Disk space.
-
-    /// Returns the local directory that holds the store, if any. The node keeps a free space reserve on that disk.
-    fn directory(&self) -> Option<&Path> {
-        None
-    }
-
-    /// Estimates the disk space needed for data that the store has accepted but not yet written.
-    fn unflushed_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Estimates how much space from deleted data the store will reuse before it takes more from the disk.
-    fn reusable_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Returns the size of all groups' live key-value data on disk, including history.
-    #[doc(hidden)]
-    fn state_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Sets the disk space that the node keeps free, for the store's background work.
-    #[doc(hidden)]
-    fn set_reserve(&self, _bytes: u64) {}
-
-    // The extension point. New features go here instead of adding methods.
-
-    /// Returns the optional interfaces that this store offers. A wrapper must forward it. Must not block.
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default()
     }
 }

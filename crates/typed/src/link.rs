@@ -116,8 +116,8 @@ impl Link {
     }
 
     /// Returns a state machine's link, if it is a typed state machine.
-    pub fn of(machine: &dyn StateMachine) -> Option<Arc<Link>> {
-        machine.typed_link()?.downcast().ok()
+    pub fn of(machine: &mut dyn StateMachine) -> Option<Arc<Link>> {
+        machine.link()
     }
 
     /// Returns whether the state machine has this type.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, NodeId, Term};
-use coracle_storage::{KvOp, Rebuild, Result, StateMachine, StorageError};
+use coracle_storage::{KvOp, MachineRoles, Rebuild, Rebuildable, Result, StateMachine, StorageError, Timed};
 use coracle_tables::{
     comparison::encode_comparison_start,
     session::{IdempotencyKey, SessionId, SessionLimits},
@@ -209,7 +209,7 @@ fn starting_with(format: u32, first: &str) -> Typed<Diary<1>> {
 }
 
 fn initialize(first: &str) -> Entry {
-    Entry::command(Link::of(&starting_with(19, first)).unwrap().initial_entry().unwrap())
+    Entry::command(Link::of(&mut starting_with(19, first)).unwrap().initial_entry().unwrap())
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn c20_late_initial_state_changes_nothing_even_after_a_snapshot() {
 #[test]
 fn c26_entries_and_rows_of_format_19_do_not_appear_before_it() {
     let mut machine = starting_with(15, "own");
-    assert_eq!(Link::of(&machine).unwrap().initial_entry(), None);
+    assert_eq!(Link::of(&mut machine).unwrap().initial_entry(), None);
     let replies = apply(&mut machine, [initialize("other"), Entry::command(Command::Declare(b"\x90").encode())]);
     assert_eq!(replies.unwrap(), vec![Response::Undecodable.encode(); 2]);
     assert_eq!(diary(&mut machine), ["own"]);
@@ -242,7 +242,7 @@ fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     let unconfirmed = Response::Unconfirmed.encode();
     assert_eq!(apply(&mut skipping, entries.clone()).unwrap(), [unconfirmed.clone(), unconfirmed.clone()]);
     assert_eq!(skipping.query(&Query::Ask(b"\xc0").encode()).unwrap(), unconfirmed);
-    let link = Link::of(&skipping).unwrap();
+    let link = Link::of(&mut skipping).unwrap();
     assert!(skipping.snapshot().is_err() && link.changes(Index(1)).unwrap().is_empty());
 
     let confirmation = Entry::command(link.chore(NodeId(1)).unwrap().encode());
@@ -250,7 +250,7 @@ fn c20_replica_answers_nothing_until_the_log_confirms_its_skip() {
     assert_eq!((&replies[2], link.changes(Index(1)).unwrap().len()), (&Response::Skipped.encode(), 1));
     assert_eq!(diary(&mut copy::<1>(&mut skipping).unwrap()), ["0 v1"]);
     assert!(apply(&mut other, entries.into_iter().chain([confirmation])).unwrap_err().is_damage());
-    assert_eq!((other.rebuild(), other.wrong_since()), (Rebuild::WithEarlierSnapshots, Index(3)));
+    assert_eq!(other.rebuild(), Rebuild::WithEarlierSnapshots { wrong_since: Index(3) });
 }
 
 /// An external state does not replay the log, so version 0.1.4 has recorded what it skipped.

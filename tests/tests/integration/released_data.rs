@@ -43,7 +43,7 @@ use coracle::{
         wire::{Op, Query, Txn, decode_answer, encode_query},
     },
     open_store,
-    storage::StateMachine,
+    storage::{MachineRoles, StateMachine},
 };
 use coracle_core::{FORMAT_MAX, GroupId, Index};
 use coracle_tests::{

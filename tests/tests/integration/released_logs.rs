@@ -20,7 +20,7 @@ use std::{path::Path, process::Command, sync::Arc};
 use bytes::{Buf, Bytes};
 use coracle::{
     level::machine::{LevelMachine, LevelOptions},
-    storage::{MemoryKvStore, StateMachine},
+    storage::{MachineRoles, MemoryKvStore, StateMachine},
 };
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, Term};
 

@@ -6,7 +6,9 @@ use std::sync::{
 };
 
 use coracle_core::{GroupId, Index, LogRead};
-use coracle_storage::{Durability, Identity, KvStore, LogBatch, LogStore, RecoveredLog, Result, SnapshotStore, Store};
+use coracle_storage::{
+    Durability, Identity, KvStore, LogBatch, LogStore, RecoveredLog, Result, SnapshotStore, Store, StoreRoles,
+};
 
 /// Counters of a log.
 #[derive(Debug, Default)]
@@ -22,6 +24,7 @@ pub(super) struct CountingStore {
     pub(super) writes: Arc<Writes>,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Store for CountingStore {
     fn engine(&self) -> &'static str {
         self.store.engine()
@@ -29,10 +32,6 @@ impl Store for CountingStore {
 
     fn durability(&self) -> Durability {
         self.store.durability()
-    }
-
-    fn may_answer(&self) -> bool {
-        self.store.may_answer()
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
@@ -57,6 +56,10 @@ impl Store for CountingStore {
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.store.kv(group)
+    }
+
+    fn roles(&self) -> StoreRoles<'_> {
+        self.store.roles()
     }
 }
 

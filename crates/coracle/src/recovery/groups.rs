@@ -275,9 +275,9 @@ impl Recovery {
         let group = group_id(group)?;
         let _stopped = reserve(target, group)?;
         let recover = || {
-            let survivor = load_survivor(target, group, machine, accepts_data_loss)?;
+            let mut survivor = load_survivor(target, group, machine, accepts_data_loss)?;
             if includes_store {
-                recover_store(target, &survivor, accepts_data_loss)?;
+                recover_store(target, &mut survivor, accepts_data_loss)?;
             }
             let recovered = recover_group(target, survivor)?;
             clear_lost_writes(target).map(|()| recovered)

@@ -13,7 +13,8 @@ use coracle_level::{
 };
 use coracle_node::{Configuration, Reservation};
 use coracle_storage::{
-    Identity, IncomingData, KvStore, LogBatch, SnapshotStore, SnapshotWriter, StateMachine, StorageError, Store,
+    Identity, IncomingData, KvStore, LogBatch, MachineRoles, SnapshotStore, SnapshotWriter, StorageError, Store,
+    Streamed,
 };
 
 use super::{PIECE_BYTES, Position, RecoveryError, format::snapshot_error, new_id, start_position};
@@ -98,7 +99,7 @@ struct Receiving {
 impl Drop for Receiving {
     fn drop(&mut self) {
         // After the switch there is nothing to discard, and before it the caller has a better error.
-        let _ = self.kv.incoming().map(IncomingData::discard);
+        let _ = self.kv.roles().incoming.map(IncomingData::discard);
     }
 }
 
@@ -161,8 +162,8 @@ impl FirstSnapshot {
 
     /// Sends the data to the state machine, before any has been written.
     fn redirect(&mut self, kv: Arc<dyn KvStore>, index: Index) -> Result<(), StorageError> {
-        let machine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
-        let Some(receiver) = machine.receiver() else { return Ok(()) };
+        let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
+        let Some(receiver) = machine.streamed().map(|streamed| streamed.receiver()) else { return Ok(()) };
         // Only the index is known so far.
         let writer = receiver.begin(&meta(index, Term(1), Membership::of_voters([]), (0, 0))?, 0)?;
         self.receiving = Some(Receiving { machine, kv, _marker: mem::replace(&mut self.writer, writer) });

@@ -71,7 +71,7 @@ pub(super) fn load_survivor(
         Some(custom) => custom,
         None => Box::new(open_key_values(&*store, group)?.0),
     };
-    let link = Link::of(&*machine).inspect(|link| link.set_recovering());
+    let link = Link::of(&mut *machine).inspect(|link| link.set_recovering());
     if let Some(link) = link.as_ref().filter(|_| !accepts_data_loss) {
         // A replica that the majority has contradicted must not become the new cluster (C29).
         link.comparisons().attach(target.identity.node, 0);
@@ -92,10 +92,10 @@ pub(super) fn load_survivor(
 /// Recovers the key-value store beside a typed state machine, if its cluster has one (C38).
 pub(super) fn recover_store(
     target: &mut Target,
-    main: &Survivor,
+    main: &mut Survivor,
     accepts_data_loss: bool,
 ) -> Result<(), RecoveryError> {
-    let Some(link) = Link::of(&*main.machine) else { return Ok(()) };
+    let Some(link) = Link::of(&mut *main.machine) else { return Ok(()) };
     let unapplied = main.machine.applied().applied.next()..=main.end;
     if !is_created(&link) && !has_command(&*target.store.log(), main.group, unapplied, is_creation)? {
         return Ok(());
@@ -129,7 +129,7 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
         tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
     }
 
-    let link = Link::of(&*machine);
+    let link = Link::of(&mut *machine);
     let may_skip = link.as_ref().is_some_and(|link| !link.options().skips.is_empty());
     let format =
         memberships(&found).map(|membership| membership.format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
@@ -199,10 +199,10 @@ pub(super) fn clear_lost_writes(target: &Target) -> Result<(), RecoveryError> {
 fn check_owner(
     target: &Target,
     group: GroupId,
-    custom: Option<&mut (dyn StateMachine + 'static)>,
+    mut custom: Option<&mut (dyn StateMachine + 'static)>,
 ) -> Result<MachineId, RecoveryError> {
     let is_built_in = custom.is_none();
-    let kind = custom.as_ref().map_or(MachineKind::KeyValue, |it| it.kind());
+    let kind = custom.as_mut().map_or(MachineKind::KeyValue, |it| it.kind());
     let expected = MachineId::new(kind, None);
     match stored_machine::find(&*target.store, group, custom.filter(|_| kind == MachineKind::Custom))? {
         None => Ok(expected),

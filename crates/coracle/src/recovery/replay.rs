@@ -105,7 +105,7 @@ pub(super) fn open_key_values(
 /// Runs a start's recovery on the stored data if that holds a received snapshot. The log may already begin after the
 /// snapshot, and an overlay cannot see it.
 fn finish_installation(store: &dyn Store, group: GroupId, kv: &Arc<dyn KvStore>) -> Result<(), StorageError> {
-    if kv.incoming().map_or(Ok(None), IncomingData::label)?.is_some() {
+    if kv.roles().incoming.map_or(Ok(None), IncomingData::label)?.is_some() {
         let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
         recover(&*store.log(), &*store.snapshots(group)?, &mut machine, group, 0)?;
     }

@@ -256,7 +256,7 @@ fn fill_group(
         frames.failure.map_or(copied, Err)?;
         (membership, origin.index, start, None)
     } else {
-        let state = target.holds_state.then(|| store.kv(group)).transpose()?.filter(|kv| kv.incoming().is_some());
+        let state = target.holds_state.then(|| store.kv(group)).transpose()?.filter(|kv| kv.roles().incoming.is_some());
         if state.is_some() {
             // The rows get page checksums, which locks out older versions even if the backup came from one.
             target.identity.raise_format(ClusterFormat::V0_1_2.number());

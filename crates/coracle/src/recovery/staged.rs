@@ -55,7 +55,7 @@ impl StagedState {
         snapshot: &mut dyn Read,
     ) -> Result<StagedState, RecoveryError> {
         check_format(origin.format)?;
-        Link::of(&*machine).inspect(|link| link.set_recovering());
+        Link::of(&mut *machine).inspect(|link| link.set_recovering());
         machine.install(origin.index, snapshot)?;
         Ok(StagedState { machine, position: origin, unflushed_bytes: 0 })
     }
@@ -87,8 +87,8 @@ impl StagedState {
     }
 
     /// Returns whether this is a typed state with a key-value store beside it.
-    pub fn has_store(&self) -> bool {
-        Link::of(&*self.machine).is_some_and(|link| is_created(&link))
+    pub fn has_store(&mut self) -> bool {
+        Link::of(&mut *self.machine).is_some_and(|link| is_created(&link))
     }
 
     /// Returns the state in the format of [`Node::backup`](crate::Node::backup), followed by `store`. Both states must
@@ -130,7 +130,7 @@ impl StagedState {
 
     /// This state will be the whole new cluster's, so it can confirm its own skips (C20).
     fn confirm_skips(&mut self) -> Result<(), RecoveryError> {
-        let skips = Link::of(&*self.machine).map(|link| link.status().borrow().unconfirmed.clone());
+        let skips = Link::of(&mut *self.machine).map(|link| link.status().borrow().unconfirmed.clone());
         for skipped in skips.unwrap_or_default() {
             let confirmation = Entry::command(Command::Skip(skipped).encode());
             self.apply(&[EntryBatch::new(self.position.index.next(), self.position.term, [confirmation])])?;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Index, LogRead};
 use coracle_node::NodeRuntime;
 use coracle_storage::{
-    Durability, Identity, KvBatch, KvStore, LogBatch, LogStore, Page, RecoveredLog, Result, ScanRange, SnapshotStore,
-    StorageError, Store,
+    DeleteGroups, Durability, Identity, KvBatch, KvRepair, KvRoles, KvStore, LogBatch, LogStore, Page, RecoveredLog,
+    Result, ScanRange, SnapshotStore, StorageError, Store, StoreRoles,
 };
 use coracle_storage_memory::MemoryStore;
 use parking_lot::Mutex;
@@ -50,6 +50,7 @@ impl Disk {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Store for Disk {
     fn engine(&self) -> &'static str {
         self.synced.engine()
@@ -71,16 +72,6 @@ impl Store for Disk {
         self.synced.set_cluster(group, cluster)
     }
 
-    fn can_delete_groups(&self) -> bool {
-        self.synced.can_delete_groups()
-    }
-
-    fn delete_group(&self, group: GroupId) -> Result<()> {
-        check_power(*self.power.borrow())?;
-        self.kv.lock().remove(&group);
-        self.synced.delete_group(group)
-    }
-
     fn log(&self) -> Arc<dyn LogStore> {
         self.log.clone()
     }
@@ -97,6 +88,20 @@ impl Store for Disk {
         let kv = Arc::new(CachedKv::open(self.synced.kv(group)?, self.power.subscribe())?);
         open.insert(group, kv.clone());
         Ok(kv)
+    }
+
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = self.synced.roles();
+        roles.deletion = roles.deletion.and(Some(self));
+        roles
+    }
+}
+
+impl DeleteGroups for Disk {
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        check_power(*self.power.borrow())?;
+        self.kv.lock().remove(&group);
+        self.synced.delete_group(group)
     }
 }
 
@@ -199,14 +204,27 @@ impl KvStore for CachedKv {
         copy(&*self.cache, &*self.synced)
     }
 
-    fn set_aside(&self, reason: &str) -> Result<bool> {
-        check_power(*self.power.borrow())?;
-        self.unflushed.lock().clear();
-        Ok(self.cache.set_aside(reason)? && self.synced.set_aside(reason)?)
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.repair = Some(self);
+        roles
     }
 
-    fn never_blocks(&self) -> bool {
+    fn is_quick(&self, _: usize) -> bool {
         true
+    }
+}
+
+impl KvRepair for CachedKv {
+    fn check_health(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<()> {
+        check_power(*self.power.borrow())?;
+        self.unflushed.lock().clear();
+        self.cache.set_aside(reason)?;
+        self.synced.set_aside(reason).map(drop)
     }
 }
 

@@ -15,8 +15,8 @@ use coracle::{
     open_store,
     prelude::*,
     storage::{
-        Applied, Intercepted, Interceptor, LogBatch, Result as StorageResult, SnapshotReader, SnapshotSource,
-        StatePosition, Store,
+        Applied, Intercepted, Interceptor, LogBatch, MachineRoles, Result as StorageResult, SnapshotReader,
+        SnapshotSource, StatePosition, Store,
         faulty::{Fault, Faults, FaultyStore, Op},
     },
     typed::{Record, RecordChange, TypedExternal, TypedExternalState},
@@ -171,6 +171,10 @@ impl StateMachine for Durable {
 
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> StorageResult<()> {
         self.0.lock().unwrap().install(index, snapshot)
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
     }
 }
 
@@ -504,6 +508,10 @@ impl StateMachine for OwnIndex {
         snapshot.read_exact(&mut bytes).unwrap();
         self.0 = Index(u64::from_be_bytes(bytes));
         Ok(())
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
     }
 }
 

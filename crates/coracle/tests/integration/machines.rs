@@ -14,8 +14,8 @@ use coracle::{
     },
     open_store, restore,
     storage::{
-        self, Applied, InMemory, LogBatch, Machine, MachineId, MachineKind, SnapshotReader, SnapshotSource,
-        StateMachine, Store,
+        self, Applied, InMemory, LogBatch, Machine, MachineId, MachineKind, MachineRoles, SnapshotReader,
+        SnapshotSource, StateMachine, Store,
     },
     transport::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, Transport},
 };
@@ -199,6 +199,10 @@ impl StateMachine for Wrapper {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> storage::Result<()> {
         self.0.install(index, snapshot)
     }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
 }
 
 fn wrapped(url: &StorageUrl) -> Builder {
@@ -221,7 +225,7 @@ async fn c28_wrapper_of_the_key_value_store_opens_its_old_data_and_records_nothi
         }
         node.shutdown().await;
         let text = refusal(wrapped(&url)).await.to_string();
-        assert!(text.contains("forward StateMachine::kind"), "a record is binding: {text}");
+        assert!(text.contains("forward StateMachine::roles"), "a record is binding: {text}");
         drop(remove_record(&url));
         let node = start(wrapped(&url)).await;
         let query = encode_query(&Query::GetMany { at: None, keys: vec!["a".into()] });

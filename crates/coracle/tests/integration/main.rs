@@ -41,3 +41,4 @@ mod updates;
 mod verify;
 mod volumes;
 mod without_sled;
+mod wrappers;

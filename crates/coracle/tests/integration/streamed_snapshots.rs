@@ -17,7 +17,8 @@ use coracle_level::{
     wire::encode_user_command,
 };
 use coracle_storage::{
-    Intercepted, Interceptor, LogBatch, Rebuild, StateMachine, Store, files::directory_bytes, internal::DisposableState,
+    Health, Intercepted, Interceptor, LogBatch, MachineRoles, Rebuildable, StateMachine, Store, Streamed,
+    files::directory_bytes,
 };
 
 use crate::common::get;
@@ -58,8 +59,8 @@ fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
     )
 }
 
-fn receive(machine: &dyn StateMachine, meta: &SnapshotMeta, bytes: &[u8]) {
-    let mut writer = machine.receiver().unwrap().begin(meta, 0).unwrap();
+fn receive(machine: &dyn Streamed, meta: &SnapshotMeta, bytes: &[u8]) {
+    let mut writer = machine.receiver().begin(meta, 0).unwrap();
     writer.write(bytes).unwrap();
     writer.commit(meta).unwrap();
 }
@@ -97,7 +98,7 @@ fn c08_received_snapshot_is_verified_and_can_be_installed_after_a_restart() {
     for flipped in (0..bytes.len()).step_by(37).chain([usize::MAX]) {
         let store = reopen();
         let machine = open(&*store);
-        let receiver = machine.receiver().unwrap();
+        let receiver = machine.receiver();
         assert_eq!(receiver.received(), None);
         let mut writer = receiver.begin(&meta, 0).unwrap();
         let written = (0..).zip(&bytes).try_for_each(|(at, byte)| writer.write(&[byte ^ u8::from(at == flipped)]));
@@ -105,7 +106,7 @@ fn c08_received_snapshot_is_verified_and_can_be_installed_after_a_restart() {
     }
     let store = reopen();
     let mut machine = open(&*store);
-    assert_eq!((machine.applied().applied, machine.receiver().unwrap().received()), (Index::ZERO, Some(meta)));
+    assert_eq!((machine.applied().applied, machine.receiver().received()), (Index::ZERO, Some(meta)));
     machine.install_received(Index(2)).unwrap();
     assert!(machine.users().table().contains_key("ada"));
 }
@@ -116,11 +117,11 @@ fn c08_transfer_whose_rows_were_discarded_is_not_acknowledged() {
     let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
     let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();
     let mut machine = open(&*store);
-    let mut writer = machine.receiver().unwrap().begin(&meta, 0).unwrap();
+    let mut writer = machine.receiver().begin(&meta, 0).unwrap();
     writer.write(&bytes).unwrap();
     machine.set_aside("a test", Index(2)).unwrap();
     assert!(writer.commit(&meta).is_err());
-    assert_eq!(machine.receiver().unwrap().received(), None);
+    assert_eq!(machine.receiver().received(), None);
 }
 
 #[test]
@@ -133,19 +134,17 @@ fn c35_given_up_state_keeps_its_users_across_a_restart() {
     let entries = EntryBatch::new(Index(3), Term(1), [Entry::command(encode_user_command(&user))]);
     machine.apply(&[entries], &mut Vec::new()).unwrap();
     machine.comparisons().attach(NodeId(1), 1);
-    store.set_reserve(u64::MAX);
-    assert!(machine.receiver().unwrap().begin(&meta, u64::MAX).is_err());
+    store.roles().volume.unwrap().set_reserve(u64::MAX);
+    assert!(machine.receiver().begin(&meta, u64::MAX).is_err());
     let mut request = RoomRequest::new(machine.comparisons());
-    let disposal = machine.capabilities().get::<dyn DisposableState>().unwrap();
     // The replies name the round, and then grant the request.
     for (now, reply) in [(Time::ZERO, 9), (Time::ZERO.plus(Duration::from_secs(1)), 2)] {
-        assert!(!disposal.take_permission() && request.poll(now).is_some());
+        assert!(machine.maintain().unwrap() == Health::Fine && request.poll(now).is_some());
         request.on_reply(now, reply);
     }
-    assert!(machine.check_health().is_ok(), "the permission is not damage");
-    assert!(disposal.take_permission() && machine.rebuild() == Rebuild::GivenUp);
-    machine.set_aside("a test", Index(3)).unwrap();
-    store.set_reserve(0);
+    assert_eq!(machine.maintain().unwrap(), Health::MayDiscard);
+    machine.discard("a test", Index(3)).unwrap();
+    store.roles().volume.unwrap().set_reserve(0);
     // The snapshot is older than the state that was given up, and lacks the second user.
     for applied in [0, 2, 2] {
         drop(machine);
@@ -206,12 +205,12 @@ fn snapshot_streams_through_an_interceptor_only_if_it_opts_in() {
 
     let folder = tempfile::tempdir().unwrap();
     let store = open_store(&url(folder.path()).parse().unwrap()).unwrap();
-    assert!(Intercepted::new(Box::new(open(&*store)), Plain).receiver().is_none());
+    assert!(Intercepted::new(Box::new(open(&*store)), Plain).streamed().is_none());
 
     let (meta, bytes) = add_user(&mut open(&*open_store(&"memory:".parse().unwrap()).unwrap()));
     let mut machine = Intercepted::new(Box::new(open(&*store)), Streaming);
-    assert!(machine.capabilities().get::<dyn DisposableState>().is_some());
-    receive(&machine, &meta, &bytes);
-    machine.install_received(meta.last_included_index).unwrap();
+    let streamed = machine.streamed().unwrap();
+    receive(streamed, &meta, &bytes);
+    streamed.install_received(meta.last_included_index).unwrap();
     assert_eq!(machine.applied().applied, meta.last_included_index);
 }

@@ -7,7 +7,9 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvStore, Page, Result, ScanRange, StorageError, ValueStart, VisitStart};
+use coracle_storage::{
+    Detail, KvBatch, KvRoles, KvStore, Page, Result, ScanRange, StorageError, ValueStart, VisitRow, VisitValue,
+};
 
 use super::{LevelMachine, command::cap_exceeded, transaction::Fallible};
 
@@ -56,30 +58,15 @@ impl KvStore for CappedStore<'_> {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let mut found = None;
-        self.inspect(key, &mut |value| found = value.map(Bytes::copy_from_slice))?;
+        self.inspect(key, Detail::Value, &mut |value| found = value.map(|it| Bytes::copy_from_slice(it.bytes)))?;
         Ok(found)
-    }
-
-    fn inspect(&self, key: &[u8], visit: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        let mut unread = None;
-        self.kv.inspect_start(key, &mut |start| match start {
-            Some(start) if !self.is_complete(start) => unread = Some(start.len),
-            _ => visit(start.map(|start| start.bytes)),
-        })?;
-        let Some(len) = unread else { return Ok(()) };
-        self.check(len)?;
-        self.kv.inspect(key, visit)
-    }
-
-    fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        self.kv.inspect_start(key, visit)
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         let mut buffer = Vec::new();
         let mut lengths = Vec::new();
         let mut longest_unread = None;
-        self.kv.visit_starts(range, count_max, bytes_max, &mut |key, start| {
+        self.kv.visit(range, Detail::Start, count_max, bytes_max, &mut |key, start| {
             if self.is_complete(start) {
                 buffer.extend_from_slice(key);
                 buffer.extend_from_slice(start.bytes);
@@ -94,14 +81,6 @@ impl KvStore for CappedStore<'_> {
         }
         let mut buffer = Bytes::from(buffer);
         Ok(lengths.into_iter().map(|(key, value)| (buffer.split_to(key), buffer.split_to(value))).collect())
-    }
-
-    fn visit_starts(&self, range: &ScanRange, count: usize, bytes: usize, visit: &mut VisitStart<'_>) -> Result<()> {
-        self.kv.visit_starts(range, count, bytes, visit)
-    }
-
-    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        self.kv.visit_keys(range, count_max, visit)
     }
 
     fn write(&self, _: KvBatch, _: Index) -> Result<()> {
@@ -122,6 +101,39 @@ impl KvStore for CappedStore<'_> {
 
     fn replace_end(&self, _: Index) -> Result<()> {
         read_only()
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
+    }
+
+    fn inspect(&self, key: &[u8], detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        if detail != Detail::Value {
+            return self.kv.inspect(key, detail, visit);
+        }
+        let mut unread = None;
+        self.kv.inspect(key, Detail::Start, &mut |start| match start {
+            Some(start) if !self.is_complete(start) => unread = Some(start.len),
+            _ => visit(start),
+        })?;
+        let Some(len) = unread else { return Ok(()) };
+        self.check(len)?;
+        self.kv.inspect(key, Detail::Value, visit)
+    }
+
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        if detail != Detail::Value {
+            return self.kv.visit(range, detail, count_max, bytes_max, visit);
+        }
+        self.scan(range, count_max, bytes_max)?.iter().for_each(|(key, value)| visit(key, ValueStart::whole(value)));
+        Ok(())
     }
 }
 

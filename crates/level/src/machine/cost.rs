@@ -4,7 +4,7 @@
 //! the thread, and never changes a result.
 
 use coracle_core::{ClusterFormat::V0_1_2, EntryBatch, EntryKind, LogTime};
-use coracle_storage::ScanRange;
+use coracle_storage::{Detail, ScanRange};
 
 use super::{
     LevelMachine,
@@ -198,7 +198,8 @@ impl Estimate<'_> {
 
     fn exists(&self, key: &[u8]) -> bool {
         let mut exists = false;
-        self.machine.kv.inspect_start(&layout::data_key(key), &mut |value| exists = value.is_some()).is_ok() && exists
+        self.machine.kv.inspect(&layout::data_key(key), Detail::Start, &mut |value| exists = value.is_some()).is_ok()
+            && exists
     }
 
     fn lease(&mut self, lease: LeaseId) -> Option<()> {

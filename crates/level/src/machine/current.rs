@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use coracle_storage::{KvStore, Result, ValueStart};
+use coracle_storage::{Detail, KvStore, Result, ValueStart};
 
 use super::{
     LevelMachine,
@@ -151,7 +151,7 @@ impl Current<'_> {
                     }
                 }
             } else {
-                layout::visit_rows(self.kv, piece.data(reverse), expected, values, |row, start| {
+                layout::visit_rows(self.kv, piece.data(reverse), expected, layout::detail(values), |row, start| {
                     continues = see(row, start)?;
                     Ok(continues)
                 })?;
@@ -201,7 +201,7 @@ impl Current<'_> {
     pub(super) fn meter_skipped<'r>(self, range: &KeyRange, own: impl Iterator<Item = &'r KeyRange>) -> Result<()> {
         let covers: Vec<KeyRange> = self.hidden.ranges().cloned().chain(own.cloned()).collect();
         ranges::pieces(range, &covers, false).iter().filter(|(_, is_hidden)| *is_hidden).try_for_each(|(piece, _)| {
-            layout::visit_rows(self.kv, piece.data(false), SCAN_ROWS, false, |row, it| {
+            layout::visit_rows(self.kv, piece.data(false), SCAN_ROWS, Detail::Start, |row, it| {
                 Ok(self.meter.add_row(row, it.len))
             })
         })

@@ -69,7 +69,7 @@ struct Slot {
 
 impl Incoming {
     pub(super) fn open(kv: &Arc<dyn KvStore>, feed: ComparisonFeed) -> Result<Arc<Incoming>> {
-        let label = kv.incoming().map(IncomingData::label).transpose()?.flatten();
+        let label = kv.roles().incoming.map(IncomingData::label).transpose()?.flatten();
         let received = label.map(|label| decode_label(&label)).transpose()?;
         Ok(Arc::new_cyclic(|this| Incoming {
             this: this.clone(),
@@ -82,7 +82,7 @@ impl Incoming {
     }
 
     fn data(&self) -> Result<&dyn IncomingData> {
-        self.kv.incoming().ok_or_else(|| StorageError::Invalid("the store cannot receive snapshots".to_owned()))
+        self.kv.roles().incoming.ok_or_else(|| StorageError::Invalid("the store cannot receive snapshots".to_owned()))
     }
 
     fn empty(&self, slot: &mut Slot) {

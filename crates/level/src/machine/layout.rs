@@ -19,7 +19,7 @@ use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::Index;
-use coracle_storage::{CountKeys, KvOp, KvStore, Page, Result, ScanRange, ValueStart};
+use coracle_storage::{Detail, KvOp, KvStore, Page, Result, ScanRange, ValueStart};
 use smallvec::SmallVec;
 
 pub(super) use coracle_tables::rows::*;
@@ -115,7 +115,7 @@ pub(super) fn scan_rows(
     let mut buffer = Vec::new();
     let mut lengths = Vec::new();
     let mut bytes = 0;
-    kv.visit_starts(range, count_max, bytes_max, &mut |row, start| {
+    kv.visit(range, Detail::Start, count_max, bytes_max, &mut |row, start| {
         let head = ValueStart::of(start.bytes).bytes;
         buffer.extend_from_slice(row);
         buffer.extend_from_slice(head);
@@ -137,15 +137,15 @@ pub(super) fn visit(
     expected: usize,
     mut each: impl FnMut(&[u8], &[u8]) -> Result<bool>,
 ) -> Result<()> {
-    visit_rows(kv, range, expected, true, |row, value| each(row, value.bytes))
+    visit_rows(kv, range, expected, Detail::Value, |row, value| each(row, value.bytes))
 }
 
-/// Like [`visit`], but without `values`, it reads only the start of each value.
+/// Like [`visit`], but reads only as much of each value as `detail` asks for.
 pub(super) fn visit_rows(
     kv: &dyn KvStore,
     mut range: ScanRange,
     expected: usize,
-    values: bool,
+    detail: Detail,
     mut each: impl FnMut(&[u8], ValueStart<'_>) -> Result<bool>,
 ) -> Result<()> {
     let mut rows = expected.clamp(1, SCAN_ROWS);
@@ -158,10 +158,7 @@ pub(super) fn visit_rows(
                 row.clone_into(&mut last);
             }
         };
-        match values {
-            true => kv.visit(&range, rows, SCAN_BYTES, &mut |row, value| see(row, ValueStart::whole(value)))?,
-            false => kv.visit_starts(&range, rows, SCAN_BYTES, &mut see)?,
-        }
+        kv.visit(&range, detail, rows, SCAN_BYTES, &mut see)?;
         // Stores may return short pages, so only an empty page ends the scan.
         if !continues? || last.is_empty() {
             break;
@@ -175,32 +172,21 @@ pub(super) fn visit_rows(
 /// Like [`visit`], but reads no values.
 pub(super) fn visit_keys(
     kv: &dyn KvStore,
-    mut range: ScanRange,
+    range: ScanRange,
     expected: usize,
     mut each: impl FnMut(&[u8]) -> bool,
 ) -> Result<()> {
-    let mut rows = expected.clamp(1, SCAN_ROWS);
-    while !range.is_empty() {
-        let mut last = Vec::new();
-        let mut continues = true;
-        kv.visit_keys(&range, rows, &mut |row| {
-            if continues {
-                continues = each(row);
-                row.clone_into(&mut last);
-            }
-        })?;
-        if !continues || last.is_empty() {
-            break;
-        }
-        *if range.reverse { &mut range.to } else { &mut range.from } = Bound::Excluded(last.into());
-        rows = (rows * 4).min(SCAN_ROWS);
-    }
-    Ok(())
+    visit_rows(kv, range, expected, Detail::Key, |row, _| Ok(each(row)))
+}
+
+/// Returns the detail for a read that needs whole values, or only their heads.
+pub(super) fn detail(values: bool) -> Detail {
+    if values { Detail::Value } else { Detail::Start }
 }
 
 /// Counts the data rows in a range.
 pub(super) fn count_keys(kv: &dyn KvStore, range: &KeyRange) -> Result<u64> {
-    if let Some(counter) = kv.capabilities().get::<dyn CountKeys>() {
+    if let Some(counter) = kv.roles().counter {
         return counter.count_keys(&range.data(false));
     }
     let mut keys = 0;

@@ -38,6 +38,7 @@ mod queries;
 mod read;
 mod rebuild;
 mod recognize;
+mod roles;
 pub(crate) mod salvage;
 mod sessions;
 pub(crate) mod size;
@@ -59,11 +60,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_core::{
     ClusterFormat::{self, V0_1_0},
-    EntryBatch, EntryKind, Index, LogTime,
+    EntryBatch, EntryKind, Index,
 };
 use coracle_storage::{
-    Applied, Capabilities, ExpiringKeys, FlushJob, KvStore, Prefetch, Queried, Rebuild, Result, SnapshotReader,
-    SnapshotReceiver, SnapshotSource, StateMachine, StorageError,
+    Applied, KvStore, MachineCall, MachineRoles, Queried, Result, SnapshotReader, SnapshotSource, StateMachine,
+    StorageError,
 };
 use coracle_tables::batch;
 pub use coracle_tables::comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
@@ -123,7 +124,6 @@ impl Default for LevelOptions {
 /// A write's revision is the index of its log entry.
 pub struct LevelMachine {
     kv: Arc<dyn KvStore>,
-    prefetch: Option<Arc<dyn Prefetch>>,
     options: LevelOptions,
     applied: Index,
     flushed: Index,
@@ -212,7 +212,6 @@ impl LevelMachine {
             batch: Batch::new(kv.is_durable()),
             row: Vec::new(),
             past,
-            prefetch: kv.capabilities().get(),
             kv,
         };
         machine.users.feed().set_stored(flushed > Index::ZERO);
@@ -328,7 +327,7 @@ impl StateMachine for LevelMachine {
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         self.past.is_any_pinned = self.past.pins.is_any_pinned();
         let written = self.applied.0;
-        if let Some(store) = &self.prefetch {
+        if let Some(store) = self.kv.roles().prefetch {
             store.prefetch(&prefetch::rows(entries))?;
         }
         for entry_batch in entries {
@@ -360,7 +359,7 @@ impl StateMachine for LevelMachine {
         }
         self.past.collect_garbage(&*self.kv, written, &mut self.batch)?;
         self.write()?;
-        if let Some(store) = &self.prefetch {
+        if let Some(store) = self.kv.roles().prefetch {
             store.prefetch(&[])?;
         }
         self.past.blocks.split(&*self.kv)?;
@@ -373,25 +372,6 @@ impl StateMachine for LevelMachine {
         self.past.publish(self.applied.0);
         self.publish_if_rebuilt();
         Ok(())
-    }
-
-    fn log_time(&self) -> Option<LogTime> {
-        Some(self.expiry.time())
-    }
-
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.next_work()
-    }
-
-    fn is_overdue(&self) -> bool {
-        self.expiry.is_overdue(&*self.kv) || self.garbage.is_overdue() || !self.past.hidden.is_empty()
-    }
-
-    fn set_current_time(&mut self, time: Option<LogTime>) {
-        // The time changes once per millisecond, so few queries pay for publishing it.
-        if std::mem::replace(&mut self.expiry.current, time) != time {
-            self.publish_current_time();
-        }
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
@@ -414,10 +394,6 @@ impl StateMachine for LevelMachine {
         Ok(self.flushed)
     }
 
-    fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
-        self.kv.begin_flush()
-    }
-
     fn is_durable(&self) -> bool {
         self.kv.is_durable()
     }
@@ -438,78 +414,21 @@ impl StateMachine for LevelMachine {
         })
     }
 
-    fn receiver(&self) -> Option<Arc<dyn SnapshotReceiver>> {
-        self.kv.incoming().map(|_| self.incoming.clone() as _)
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
     }
 
-    fn install_received(&mut self, index: Index) -> Result<()> {
-        self.reload(index, |machine| machine.incoming.switch(index))
-    }
-
-    fn size_hint(&self) -> Option<u64> {
-        Some(self.size.total()?.saturating_add(self.past.history.status().map_or(0, |status| status.bytes)))
-    }
-
-    fn state_hash(&mut self) -> Option<u64> {
-        hash::state(self).ok()
-    }
-
-    fn rebuild(&self) -> Rebuild {
-        self.rebuild_source()
-    }
-
-    fn check_health(&self) -> Result<()> {
-        self.find_damage()
-    }
-
-    fn maintain(&mut self) -> Result<()> {
-        self.tidy_after_catching_up()?;
-        self.past.collect_garbage_idle(&*self.kv, self.applied.0, &mut self.batch)?;
-        self.garbage.trim(&*self.kv, layout::DELETED_ROWS as u64, &mut self.batch)?;
-        self.write_pending()
-    }
-
-    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
-        self.start_rebuild(reason, required)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with(self.disposal()).with::<dyn ExpiringKeys>(self.awaited.clone())
-    }
-
-    fn kind(&self) -> coracle_storage::MachineKind {
-        coracle_storage::MachineKind::KeyValue
-    }
-
-    fn store_link(&self) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
-        let changes = self.changes();
-        let users = self.users();
-        let backups = self.backups();
-        let procedures = self.procedures();
-        Some(Arc::new(Feeds {
-            changes,
-            users,
-            backups,
-            procedures,
-            comparisons: self.comparisons(),
-            size: self.size(),
-            history_bytes: self.past.history_bytes.clone(),
-        }))
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.kv.never_blocks()
-    }
-
-    fn is_quick(&self, bytes: usize) -> bool {
-        self.kv.is_quick(bytes) && !self.incoming.is_obsolete(self.applied)
-    }
-
-    fn is_quick_query(&self, query: &[u8]) -> bool {
-        cost::Estimate::new(self).query(command::split_cap(query).1).is_some()
-    }
-
-    fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {
-        cost::Estimate::new(self).entries(entries).is_some()
+    fn is_quick(&self, call: MachineCall<'_>) -> bool {
+        let is_ready = |bytes| self.kv.is_quick(bytes) && !self.incoming.is_obsolete(self.applied);
+        match call {
+            MachineCall::Apply(entries) => {
+                is_ready(entries.iter().map(EntryBatch::size).sum())
+                    && cost::Estimate::new(self).entries(entries).is_some()
+            }
+            MachineCall::Query(query) => {
+                is_ready(0) && cost::Estimate::new(self).query(command::split_cap(query).1).is_some()
+            }
+            _ => is_ready(0),
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::{mem, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_1, LogTime};
-use coracle_storage::{Queried, Result};
+use coracle_storage::{Detail, Queried, Result, ValueStart};
 use coracle_tables::session::ReplyExpiry;
 
 use super::{
@@ -37,8 +37,8 @@ impl LevelMachine {
         let revision = Revision(self.applied.0);
         let mut answer = Ok(Bytes::new());
         let view = self.view(None);
-        let mut encode = |bytes: Option<&[u8]>| {
-            let found = bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose();
+        let mut encode = |value: Option<ValueStart<'_>>| {
+            let found = value.map(|value| ValueHead::decode(&row, value.bytes)).transpose();
             let found = found.map(|found| found.filter(|(head, _)| view.shows(key, *head)));
             answer = found.map(|found| {
                 let value = found.map(|(ValueHead { created, modified, version, .. }, value)| ValueRef {
@@ -50,7 +50,7 @@ impl LevelMachine {
                 command::encode_value(value, revision)
             });
         };
-        let read = self.with_cap(cap, |kv| kv.inspect(&row, &mut encode));
+        let read = self.with_cap(cap, |kv| kv.inspect(&row, Detail::Value, &mut encode));
         self.row = row;
         separate(read)?.map_or_else(|error| Ok(encode_answer(&Err(error))), |()| answer)
     }

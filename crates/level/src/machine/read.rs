@@ -4,7 +4,7 @@ use std::{cell::OnceCell, cmp::Ordering, iter::Peekable, ops::Bound};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
-use coracle_storage::{KvStore, Result, ScanRange, ValueStart};
+use coracle_storage::{Detail, KvStore, Result, ScanRange, ValueStart};
 
 use super::{
     head::{StoredValue, ValueHead},
@@ -69,7 +69,9 @@ impl View<'_> {
         if values {
             current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose();
         } else {
-            self.kv.inspect_start(&row, &mut |start| current = start.map(|start| header(&row, start)).transpose())?;
+            self.kv.inspect(&row, Detail::Start, &mut |start| {
+                current = start.map(|start| header(&row, start)).transpose()
+            })?;
         }
         match (current?, self.pinned) {
             (current, Some(PinnedRevision { revision, pins }))
@@ -348,7 +350,7 @@ fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64, values: bool) -> Resu
     if values {
         found = layout::scan(kv, &rows, 1, SCAN_BYTES)?.pop().map(|(row, bytes)| StoredValue::decode(&row, bytes));
     } else {
-        kv.visit_starts(&rows, 1, SCAN_BYTES, &mut |row, start| found = Some(header(row, start)))?;
+        kv.visit(&rows, Detail::Start, 1, SCAN_BYTES, &mut |row, start| found = Some(header(row, start)))?;
     }
     Ok(found.transpose()?.filter(|value| value.head.modified.0 <= revision))
 }

@@ -3,15 +3,11 @@
 //! The replica sends no queries during a rebuild. Watches, users and backups bypass it, so this module hides the
 //! incomplete state from them.
 
-use std::sync::{
-    Arc, OnceLock,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_1, Index};
-use coracle_storage::{Rebuild, Result, SnapshotSource, StorageError, internal::DisposableState};
-use coracle_tables::comparison::ComparisonFeed;
+use coracle_storage::{Result, SnapshotSource, StorageError};
 
 use super::{LevelMachine, kept_users, layout, snapshot};
 
@@ -26,8 +22,6 @@ pub(super) struct Health {
     are_changes_suspect: bool,
     /// Whether a replica comparison has found that the current state differs from the majority.
     pub(super) has_diverged: bool,
-    /// Whether the replica has been told that the state is given up.
-    is_given_up: Arc<AtomicBool>,
     /// Whether the store may hold the users of a state that was given up.
     has_kept_users: bool,
     /// The applied index at the last housekeeping.
@@ -66,20 +60,6 @@ impl SnapshotSource for Backup {
     }
 }
 
-/// Passes the cluster's permission to give up the state on to the replica.
-struct Disposal {
-    comparisons: ComparisonFeed,
-    is_given_up: Arc<AtomicBool>,
-}
-
-impl DisposableState for Disposal {
-    fn take_permission(&self) -> bool {
-        let is_granted = self.comparisons.take_grant();
-        self.is_given_up.fetch_or(is_granted, Relaxed);
-        is_granted
-    }
-}
-
 impl LevelMachine {
     pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
         // A backup omits the history, because a restored cluster starts a new one.
@@ -91,23 +71,9 @@ impl LevelMachine {
         self.kv.check_health().and_then(|()| check(&self.health.damage))
     }
 
-    pub(super) fn disposal(&self) -> Arc<dyn DisposableState> {
-        Arc::new(Disposal { comparisons: self.comparisons(), is_given_up: self.health.is_given_up.clone() })
-    }
-
-    /// Only divergence can reach snapshots undetected. Other damage may hit every replica at once, and they must not
-    /// all discard their snapshots.
-    pub(super) fn rebuild_source(&self) -> Rebuild {
-        match (self.health.has_diverged, self.health.is_given_up.load(Relaxed) && self.kv.check_health().is_ok()) {
-            (true, _) => Rebuild::WithoutOwnSnapshots,
-            (false, true) => Rebuild::GivenUp,
-            (false, false) => Rebuild::WithOwnSnapshots,
-        }
-    }
-
-    /// Sets the data aside and continues with an empty state, which stays hidden until it has reached `required`.
-    pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
-        let is_given_up = self.rebuild_source() == Rebuild::GivenUp;
+    /// Sets the data aside, or deletes it if it `is_given_up`. Continues with an empty state, which stays hidden until
+    /// it has reached `required`.
+    pub(super) fn start_rebuild(&mut self, reason: &str, required: Index, is_given_up: bool) -> Result<()> {
         let required = required.max(self.health.hidden_until.unwrap_or_default());
         // If the store is healthy, the rows themselves are wrong, and may have been for a long time.
         self.health.are_changes_suspect |= self.health.has_diverged || !is_given_up && self.kv.check_health().is_ok();
@@ -116,13 +82,12 @@ impl LevelMachine {
         // Readers on other threads check their pin after each read, so they never use the empty store.
         self.past.pins.clear();
         if is_given_up {
-            self.kv.incoming().map_or(Ok(()), |data| data.delete_damaged())?;
+            self.kv.roles().incoming.map_or(Ok(()), |data| data.delete_damaged())?;
         } else if !self.incoming.replace(|_| self.kv.set_aside(reason))? && self.kv.is_durable() {
             let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
             return Err(StorageError::Invalid(what.to_owned()));
         }
         self.health.has_diverged = false;
-        self.health.is_given_up.store(false, Relaxed);
         self.health.has_kept_users = is_given_up;
         let kept = if is_given_up { kept_users::rows(&self.users.feed(), required) } else { Vec::new() };
         // This resets every table, and keeps the feeds.

@@ -22,7 +22,7 @@ mod users;
 
 use std::{ops::Bound, sync::Arc, thread};
 
-use coracle_storage::KvOp;
+use coracle_storage::{Health, KvOp, Rebuildable, Timed};
 
 use self::support::{Recording, install, key, put, read_all, scan_all, txn};
 use super::*;
@@ -39,7 +39,7 @@ use crate::{
         map_store::MapStore,
     },
 };
-use coracle_core::{Entry, Membership, NodeId, Term};
+use coracle_core::{Entry, LogTime, Membership, NodeId, Term};
 use coracle_storage::Page;
 
 fn machine() -> LevelMachine {

@@ -347,10 +347,7 @@ pub(super) fn current<T>(
             result = Some(inspect(start));
         }
     };
-    match values {
-        true => kv.inspect(row, &mut |value| see(value.map(ValueStart::whole)))?,
-        false => kv.inspect_start(row, &mut see)?,
-    }
+    kv.inspect(row, layout::detail(values), &mut see)?;
     result.ok_or_else(|| StorageError::Invalid("the store did not pass a value to `inspect`".to_owned()))
 }
 

@@ -6,6 +6,10 @@ use std::{
     time::Duration,
 };
 
+use coracle_storage::{
+    DiskMeasurement,
+    internal::{DiskPolicy, DiskRoom},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -17,7 +21,10 @@ use tracing::Span;
 use crate::{
     cluster::shared_state::{Activity, SharedNodeState},
     inbox::{Inbox, Item},
-    io::disk_reserve::DiskReserve,
+    io::{
+        disk_reserve::{DiskReserve, DiskUsage},
+        resources::StoreInfo,
+    },
 };
 
 /// Measurement interval. The leader admits only a fraction of the last reported space, so this bounds the write rate.
@@ -37,22 +44,53 @@ pub(crate) struct DiskWatch {
 
 struct Watched {
     reserve: DiskReserve,
+    /// Whether the state can be given up for a snapshot (C35).
+    can_give_up: bool,
     state: Arc<SharedNodeState>,
     inbox: Arc<Inbox>,
     span: Span,
 }
 
+impl Watched {
+    /// Applies the group's policy, and logs when it reaches its reserve or recovers. Returns `None` if the reserve is
+    /// disabled.
+    fn room(&self, disk: DiskMeasurement) -> Option<DiskRoom> {
+        let reserve_bytes = self.reserve.bytes.unwrap_or(DiskPolicy::default_reserve(disk.size));
+        let snapshot = self.state.meter.snapshot_estimate.load(Ordering::Relaxed);
+        let room = DiskPolicy { reserve_bytes }.room(disk, snapshot, self.can_give_up);
+        let free_bytes = disk.free;
+        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes: room.bytes, state_bytes: disk.state };
+        let last = self.state.disk_usage.lock().replace(usage);
+        let _span = self.span.enter();
+        match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
+            (false, true) => tracing::warn!(
+                free_bytes,
+                reserve_bytes,
+                "reached the disk reserve; writes that add data will be rejected unless a majority has room"
+            ),
+            (true, false) => tracing::info!(free_bytes, reserve_bytes, "free disk space is above the reserve again"),
+            _ => {}
+        }
+        (reserve_bytes > 0).then_some(room)
+    }
+}
+
 impl DiskWatch {
     /// Sends measurements to a group until it stops, starting immediately.
-    pub(crate) fn watch(&self, reserve: DiskReserve, state: Arc<SharedNodeState>, inbox: Arc<Inbox>) {
-        self.added.lock().push(Arc::new(Watched { reserve, state, inbox, span: Span::current() }));
+    pub(crate) fn watch(
+        &self,
+        reserve: DiskReserve,
+        can_give_up: bool,
+        state: Arc<SharedNodeState>,
+        inbox: Arc<Inbox>,
+    ) {
+        self.added.lock().push(Arc::new(Watched { reserve, can_give_up, state, inbox, span: Span::current() }));
         self.has_added.notify_one();
     }
 
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(&self, store: Arc<StoreInfo>) {
         let mut groups = Vec::new();
         let mut is_tight = false;
-        let mut measurements = 0;
         for round in 0..=u64::MAX {
             let began = Instant::now();
             loop {
@@ -66,7 +104,7 @@ impl DiskWatch {
                 }
                 let added = mem::take(&mut *self.added.lock());
                 groups.extend(added.iter().cloned());
-                is_tight = measure(added, &mut measurements).await.unwrap_or_default() || is_tight;
+                is_tight = measure(added, store.clone()).await.unwrap_or_default() || is_tight;
             }
             let mut due = Vec::new();
             let mut position = round;
@@ -79,25 +117,25 @@ impl DiskWatch {
                 }
                 activity != Activity::Ended
             });
-            is_tight = measure(due, &mut measurements).await.unwrap_or(is_tight);
+            is_tight = measure(due, store.clone()).await.unwrap_or(is_tight);
         }
     }
 }
 
-/// Measures each group's free space on another thread, because the system call can block. Returns whether any is short
-/// of space, or `None` if nothing was measured.
-async fn measure(groups: Vec<Arc<Watched>>, count: &mut u64) -> Option<bool> {
+/// Measures the volume once for all groups, on another thread, because the system call can block. Returns whether any
+/// group is short of space, or `None` if there is no group.
+async fn measure(groups: Vec<Arc<Watched>>, store: Arc<StoreInfo>) -> Option<bool> {
     if groups.is_empty() {
         return None;
     }
-    let round = mem::replace(count, *count + 1);
     let measuring = task::spawn_blocking(move || {
         // Read first: the measurement covers at least these entries.
         let applied: Vec<_> =
             groups.iter().filter_map(|group| Some((group, group.state.status()?.applied_index))).collect();
+        let disk = store.store().and_then(|store| store.roles().volume?.measure().ok());
+        let Some(disk) = disk.filter(|disk| disk.size > 0) else { return false };
         let rooms = applied.into_iter().filter_map(|(group, applied)| {
-            let snapshot_estimate = group.state.meter.snapshot_estimate.load(Ordering::Relaxed);
-            let room = group.span.in_scope(|| (group.reserve.measure)(round, snapshot_estimate))?;
+            let room = group.room(disk)?;
             group.inbox.push([Item::DiskRoom { room, applied }]);
             Some(room.bytes)
         });

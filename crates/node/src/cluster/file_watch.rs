@@ -2,13 +2,14 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use coracle_storage::internal::RequiredFiles;
+use coracle_storage::RequiredFiles;
 use tokio::{task, time::sleep};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the first of the files that is missing in two consecutive checks. One check could fall into a replacement.
-pub(crate) async fn wait_until_missing(files: Arc<RequiredFiles>) -> PathBuf {
+pub(crate) async fn wait_until_missing(files: RequiredFiles) -> PathBuf {
+    let files = Arc::new(files);
     let mut missing_before = None;
     loop {
         sleep(INTERVAL).await;

@@ -70,6 +70,8 @@ pub(crate) struct SharedNodeState {
     pub(crate) applied: watch::Sender<Index>,
     /// The disk room that a majority does not exceed. Updated only on a leader, and only while it is short.
     pub(crate) majority_room: watch::Sender<u64>,
+    /// The latest disk measurement.
+    pub(crate) disk_usage: Mutex<Option<crate::DiskUsage>>,
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     pub(crate) withdrawal: OnceLock<Withdrawal>,
@@ -172,6 +174,7 @@ impl SharedNodeState {
             activity: watch::Sender::new(Activity::Awake),
             successors: Mutex::default(),
             applied: watch::Sender::new(Index::ZERO),
+            disk_usage: Mutex::default(),
             majority_room: watch::Sender::new(u64::MAX),
             fatal: OnceLock::new(),
             withdrawal: OnceLock::new(),

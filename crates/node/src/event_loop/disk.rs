@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use coracle_core::{Body, Index, Message, Persist, Time};
 use coracle_replica::{Completion, NoSpace};
+use coracle_storage::internal::DiskRoom;
 
 use super::EventLoop;
-use crate::DiskRoom;
 
 impl EventLoop {
     /// Passes a measurement to the replica. A leader also publishes the majority's room while that is short.

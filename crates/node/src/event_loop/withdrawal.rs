@@ -2,7 +2,6 @@
 
 use coracle_core::{Time, Withdrawal};
 use coracle_replica::Completion;
-use coracle_storage::internal::RequiredFiles;
 use tracing::Span;
 
 use super::EventLoop;
@@ -15,7 +14,7 @@ impl EventLoop {
     /// Withdraws instead of stopping if storage work has failed because the files are gone. Returns whether it has.
     pub(super) fn withdraws_after(&mut self, now: Time, completion: &Completion) -> bool {
         let Completion::Failed { what, .. } = completion else { return false };
-        let files = self.store.capabilities().get::<RequiredFiles>();
+        let files = self.store.required_files();
         let is_lost = files.is_some_and(|files| files.first_missing().is_some());
         if is_lost {
             tracing::warn!("{what}");

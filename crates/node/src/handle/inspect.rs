@@ -157,9 +157,14 @@ impl Group {
         leader_client_address(&self.shared.status.borrow())
     }
 
+    /// Returns the latest disk measurement, taken about once a second. Returns `None` without a
+    /// [reserve](crate::StartOptions::disk_reserve), or if the store has no volume.
+    pub fn disk_usage(&self) -> Option<crate::DiskUsage> {
+        *self.shared.state.disk_usage.lock()
+    }
+
     /// Returns a channel that receives the majority's disk room at each measurement, while this node leads a group
     /// that is short of space.
-    #[doc(hidden)]
     pub fn watch_majority_room(&self) -> tokio::sync::watch::Receiver<u64> {
         self.shared.state.majority_room.subscribe()
     }

@@ -16,7 +16,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index};
 use coracle_storage::{
-    Applied, ExternalMachine, LoadedState, SnapshotReader, SnapshotSource, StateMachine, StatePosition, StorageError,
+    Applied, ExternalMachine, LoadedState, MachineRoles, SnapshotReader, SnapshotSource, StateMachine, StatePosition,
+    StorageError,
 };
 
 #[doc(hidden)]
@@ -237,6 +238,12 @@ impl<S: ExternalState> StateMachine for External<S> {
         Ok(())
     }
 
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
+    }
+}
+
+impl<S: ExternalState> MachineRoles for External<S> {
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         Some(self)
     }

@@ -479,6 +479,10 @@ mod tests {
         fn install(&mut self, _: Index, _: &mut SnapshotReader<'_>) -> coracle_storage::Result<()> {
             Ok(())
         }
+
+        fn roles(&mut self) -> Option<&mut dyn coracle_storage::MachineRoles> {
+            None
+        }
     }
 
     impl SnapshotSource for Endless {

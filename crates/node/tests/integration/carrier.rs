@@ -110,8 +110,8 @@ impl Transport for Tap<MemoryTransport> {
 async fn start(network: &MemoryNetwork, at: u64, has_carrier: bool, received: &Received) -> Group {
     let transport = Arc::new(Tap { inner: network.transport(), has_carrier, received: received.clone() });
     let mut start = StartOptions::default();
-    start.disk_reserve = Some(DiskReserve::new(|| Some(0), |_| true));
-    let store = Arc::new(DiskStore::new());
+    start.disk_reserve = Some(DiskReserve::new(None, |_| coracle_storage::Growth::Any));
+    let store = Arc::new(DiskStore { has_volume: true, ..DiskStore::new() });
     let machine = Box::new(InMemory::new(Count::default()));
     let runtime = NodeRuntime::from(Handle::current());
     Group::start_on(&runtime, options(at, 2), start, store, transport, machine).await.unwrap()

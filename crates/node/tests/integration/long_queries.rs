@@ -13,7 +13,8 @@ use coracle_core::{EntryBatch, Index};
 use coracle_node::{Group, StopReason};
 use coracle_replica::Consistency;
 use coracle_storage::{
-    Applied, InMemory, Queried, QueryJob, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError,
+    Applied, InMemory, MachineCall, MachineRoles, Queried, QueryJob, Result, SnapshotReader, SnapshotSource,
+    StateMachine, StorageError,
 };
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
@@ -83,8 +84,13 @@ impl StateMachine for Machine {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         self.count.install(index, snapshot)
     }
-    fn never_blocks(&self) -> bool {
+
+    fn is_quick(&self, _: MachineCall<'_>) -> bool {
         self.is_inline
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
     }
 }
 

@@ -16,7 +16,7 @@ use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index, RejectReason};
 use coracle_node::{Consistency, Detail, Group, Observation, Pipeline, Reply, RequestError};
-use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{Applied, MachineCall, MachineRoles, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
@@ -142,8 +142,13 @@ impl StateMachine for Failing {
     fn install(&mut self, _: Index, _: &mut SnapshotReader<'_>) -> coracle_storage::Result<()> {
         unreachable!("the test installs no snapshot")
     }
-    fn never_blocks(&self) -> bool {
+
+    fn is_quick(&self, _: MachineCall<'_>) -> bool {
         true
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
     }
 }
 

@@ -5,14 +5,13 @@
 //!
 //! Commands that may add only a little are admitted at the reserve, until they have used up its first half, the margin.
 
-mod internal;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{
     Body, ClusterFormat, EntryBatch, EntryKind, FreeSpace, Index, NodeId, Persist, RejectReason, SideMessage, Term,
     Time,
 };
+use coracle_storage::{Growth, internal::DiskRoom};
 
 use super::Replica;
 use crate::RequestError;
@@ -36,12 +35,8 @@ pub(super) const FORMAT: u32 = ClusterFormat::V0_1_2.number();
 /// This replica's knowledge of the members' disks.
 #[derive(Debug, Default)]
 pub(super) struct Reserve {
-    /// Returns whether a command may grow the state. Without it, no command is refused.
-    may_grow: Option<fn(&[u8]) -> bool>,
-    /// Returns whether another command needs the margin.
-    uses_margin: Option<fn(&[u8]) -> bool>,
-    /// This node's latest margin.
-    own_margin: Option<u64>,
+    /// Classifies a command. Without it, no command is refused.
+    classify: Option<fn(&[u8]) -> Growth>,
     /// This node's latest free space above its floor.
     above_floor: Option<Allowance>,
     /// This node's latest room, and the applied index at which it was measured.
@@ -87,15 +82,23 @@ impl Reserve {
 }
 
 impl Replica {
-    /// Enables the disk reserve. As leader, this replica rejects commands for which `may_grow` returns true unless a
-    /// quorum has free space.
-    pub fn set_growth_check(&mut self, may_grow: fn(&[u8]) -> bool) {
-        self.reserve.may_grow = Some(may_grow);
+    /// Enables the disk reserve. As leader, this replica rejects a command unless a quorum has space for the growth
+    /// that `classify` returns.
+    pub fn set_growth_check(&mut self, classify: fn(&[u8]) -> Growth) {
+        self.reserve.classify = Some(classify);
     }
 
-    /// Limits the commands for which `uses_margin` returns true to the margin, which is the first half of the reserve.
-    pub fn set_margin_check(&mut self, uses_margin: fn(&[u8]) -> bool) {
-        self.reserve.uses_margin = Some(uses_margin);
+    /// Estimates the size of the snapshot that compacting the log would write, which is 0 for a durable state. Without
+    /// a size hint, it assumes that every command since the last snapshot has added its own size.
+    pub fn snapshot_estimate(&self) -> u64 {
+        let compaction = &self.compaction;
+        if compaction.is_durable {
+            return 0;
+        }
+        self.state_size().unwrap_or_else(|| {
+            let stored = compaction.newest.as_ref().map_or(0, |meta| meta.size);
+            stored.saturating_add(compaction.log.bytes_after(compaction.snapshotted_index()))
+        })
     }
 
     /// Returns the space that a log write needs, if the driver should treat the disk as full instead of starting it.
@@ -103,7 +106,7 @@ impl Replica {
     /// The leader admits commands for which only the other voters have room. A completely full disk would block this
     /// node's state, which then could not even be given up.
     pub fn space_needed_above_floor(&self, write: &Persist) -> Option<u64> {
-        let (above, may_grow) = self.reserve.above_floor.zip(self.reserve.may_grow)?;
+        let (above, classify) = self.reserve.above_floor.zip(self.reserve.classify)?;
         // An election and a snapshot both wait for this write.
         if above.bytes > 0 && self.compaction.log.appended() <= above.limit
             || self.raft.leader().is_none()
@@ -116,7 +119,8 @@ impl Replica {
         let own = self.options.raft.id;
         let may_give_up = membership.has_majority_without(own) && membership.format >= ClusterFormat::V0_1_3.number();
         let entries = write.entries.iter().flat_map(EntryBatch::entries);
-        let growing = entries.filter(|entry| may_give_up && entry.kind == EntryKind::Command && may_grow(&entry.data));
+        let growing = entries
+            .filter(|entry| may_give_up && entry.kind == EntryKind::Command && classify(&entry.data) == Growth::Any);
         Some(growing.map(|entry| entry.data.len() as u64 * COST).sum()).filter(|bytes| *bytes > 0)
     }
 
@@ -146,15 +150,17 @@ impl Replica {
         self.reserve.own.is_some_and(|(room, _)| bytes > room.saturating_add(OVERDRAFT_BYTES))
     }
 
-    /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied`
+    /// Records how many bytes this node can still write before it reaches each threshold. All entries up to `applied`
     /// must be accounted for.
     ///
     /// Call this every second, or more often when space is low. A hibernating replica needs it only once it wakes.
-    pub fn set_disk_room(&mut self, now: Time, bytes: u64, applied: Index) {
+    pub fn record_disk(&mut self, now: Time, room: DiskRoom, applied: Index) {
+        let DiskRoom { bytes, margin, above_floor } = room;
+        self.reserve.above_floor = above_floor.map(|bytes| self.allowance(bytes, applied));
         self.now = self.now.max(now);
         self.is_drained = false;
         self.reserve.own = Some((bytes, applied));
-        self.note_room(self.options.raft.id, bytes, self.reserve.own_margin, applied);
+        self.note_room(self.options.raft.id, bytes, margin, applied);
         // The log is the only thing that can give way, so it gets at most half of what it could grow to.
         let configured = *self.reserve.log_bytes_max.get_or_insert(self.options.log_bytes_max);
         let share = bytes.saturating_add(self.compaction.log.bytes()) / 2;
@@ -244,15 +250,13 @@ impl Replica {
 
     /// Checks that a majority has room for a command that this leader is about to append, and charges the command.
     pub(super) fn admit_to_disk(&mut self, command: &[u8]) -> Result<(), RequestError> {
-        let Some(may_grow) = self.reserve.may_grow.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
+        let Some(classify) = self.reserve.classify.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
         let room = self.quorum_room();
         let bytes = command.len() as u64;
         let position = self.reserve.position.max(self.compaction.log.appended());
-        for (needs_it, Allowance { bytes: left, limit }) in
-            [(Some(may_grow), room.growth), (self.reserve.uses_margin, room.margin)]
-        {
+        for (growth, Allowance { bytes: left, limit }) in [(Growth::Any, room.growth), (Growth::Small, room.margin)] {
             let is_low = left == 0 || bytes * COST > left.saturating_add(OVERDRAFT_BYTES);
-            if (is_low || position > limit) && needs_it.is_some_and(|needs_it| needs_it(command)) {
+            if (is_low || position > limit) && classify(command) >= growth {
                 // If only recent entries may have used up the room, the next reports decide.
                 return Err(if is_low { RequestError::LowSpace } else { RequestError::Rejected(RejectReason::Busy) });
             }

@@ -7,8 +7,8 @@ use coracle_core::{
     Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, SnapshotMeta, Term,
 };
 use coracle_storage::{
-    Applied, LogBatch, LogStore, RecoveredLog, Result, SnapshotReader, SnapshotSource, SnapshotStore, SnapshotWriter,
-    StateMachine, StorageError,
+    Applied, LogBatch, LogStore, MachineRoles, RecoveredLog, Result, SnapshotReader, SnapshotSource, SnapshotStore,
+    SnapshotWriter, StateMachine, StorageError,
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -330,10 +330,6 @@ impl StateMachine for List {
         self.disk.is_some()
     }
 
-    fn size_hint(&self) -> Option<u64> {
-        self.is_cleared.then_some(self.commands.len() as u64)
-    }
-
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>> {
         Ok(Box::new(Source(Some(self.commands.clone().into()))))
     }
@@ -343,5 +339,15 @@ impl StateMachine for List {
         std::io::Read::read_to_end(snapshot, &mut self.commands).map_err(|e| StorageError::io("read", e))?;
         (self.applied, self.flushed) = (index, index);
         self.flush().map(|_| ())
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
+    }
+}
+
+impl MachineRoles for List {
+    fn size_hint(&mut self) -> Option<u64> {
+        self.is_cleared.then_some(self.commands.len() as u64)
     }
 }

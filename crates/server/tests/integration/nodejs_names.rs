@@ -13,7 +13,7 @@ use coracle::{
     level::{
         Error, KeyRange, Level, ReadAt, Scan, Snapshot, Step, Sublevel, Transaction, WriteBatch, handle::SublevelPath,
     },
-    storage::{KvStore, LogStore, StateMachine, Store},
+    storage::{Closable, KvStore, LogStore, StateMachine},
     transport::{
         Host,
         datagram::Datagrams,
@@ -94,7 +94,7 @@ fn traits<A: Adapter, C: Connection, D: Datagrams, E: ExternalState, T: TypedExt
     methods!(E: ExternalState::refresh, ExternalState::updated);
     methods!(T: TypedExternalState::apply);
     methods!(dyn Host: Host::unreachable);
-    methods!(dyn Store: Store::close);
+    methods!(dyn Closable: Closable::close);
     methods!(dyn LogStore: LogStore::recover, LogStore::write);
     methods!(dyn KvStore: KvStore::replace_begin, KvStore::write);
     methods! {

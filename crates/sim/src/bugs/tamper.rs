@@ -14,7 +14,9 @@ use coracle_level::{
     store::{ChangeStream, WriteRequest},
     wire::{Query, QueryReply, decode_answer, decode_update, encode_query, encode_update},
 };
-use coracle_storage::{Intercepted, Interceptor, KvBatch, KvOp, KvStore, Page, Result, ScanRange, StateMachine};
+use coracle_storage::{
+    Intercepted, Interceptor, KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange, StateMachine,
+};
 use futures_core::Stream;
 
 use super::Bug;
@@ -238,20 +240,8 @@ impl KvStore for Faulty {
         self.kv.replace_end(applied)
     }
 
-    fn set_aside(&self, reason: &str) -> Result<bool> {
-        self.kv.set_aside(reason)
-    }
-
-    fn check_health(&self) -> Result<()> {
-        self.kv.check_health()
-    }
-
-    fn is_durable(&self) -> bool {
-        self.kv.is_durable()
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.kv.never_blocks()
+    fn roles(&self) -> KvRoles<'_> {
+        self.kv.roles()
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, mem, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{Index, Rng};
-use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange, StorageError};
+use coracle_storage::{KvBatch, KvOp, KvRepair, KvRoles, KvStore, MakeValue, Page, Result, ScanRange, StorageError};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::injector::{DiskOp, FaultInjector};
@@ -246,11 +246,15 @@ impl KvStore for SimKv {
         Ok(())
     }
 
-    fn set_aside(&self, _: &str) -> Result<bool> {
-        (*self.state(), *self.damage.lock()) = (State::default(), None);
-        Ok(true)
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.is_volatile = self.is_rebuilt;
+        roles.repair = Some(self);
+        roles
     }
+}
 
+impl KvRepair for SimKv {
     fn check_health(&self) -> Result<()> {
         match *self.damage.lock() {
             Some(KvDamage::Storage) => Err(StorageError::damaged("the simulated map", "checksum mismatch")),
@@ -258,8 +262,9 @@ impl KvStore for SimKv {
         }
     }
 
-    fn is_durable(&self) -> bool {
-        !self.is_rebuilt
+    fn set_aside(&self, _: &str) -> Result<()> {
+        (*self.state(), *self.damage.lock()) = (State::default(), None);
+        Ok(())
     }
 }
 

@@ -206,12 +206,12 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
 
     fn open_on(&self, id: NodeId, kv: Arc<dyn KvStore>) -> coracle_storage::Result<Box<dyn StateMachine>> {
         let is_initial = self.now == Time::ZERO && !self.links.borrow().contains_key(&id);
-        let machine = match &self.open_old {
+        let mut machine = match &self.open_old {
             Some(open_old) if is_initial => open_old(),
             _ => self.open(kv)?,
         };
         let untyped = || StorageError::Invalid("TypedWorkload requires a typed state machine".to_owned());
-        let link = Link::of(&*machine).ok_or_else(untyped)?;
+        let link = Link::of(&mut *machine).ok_or_else(untyped)?;
         self.audit.watch(&link);
         self.latest.replace(Some(link.clone()));
         self.links.borrow_mut().insert(id, link);

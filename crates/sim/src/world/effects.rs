@@ -385,7 +385,7 @@ impl World {
         let this = &mut self.nodes[node];
         let Some(running) = this.running.as_mut().filter(|running| !running.is_state_damaged()) else { return Ok(()) };
         let machine = running.state.machine();
-        match machine.log_time() {
+        match machine.timed().map(|timed| timed.log_time()) {
             Some(time) => self.ghost.check_time(this.key, machine.applied().applied, time),
             None => Ok(()),
         }

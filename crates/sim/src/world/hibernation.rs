@@ -123,7 +123,10 @@ impl World {
         if !is_alone && raft.has_lease_at(running.clock.read(self.now)) {
             return Err(Violation::new(Invariant::Lease, format!("n{node} hibernates with a lease")));
         }
-        if raft.is_leader() && !running.is_state_damaged() && running.state.machine().next_deadline().is_some() {
+        if raft.is_leader()
+            && !running.is_state_damaged()
+            && running.state.machine().timed().and_then(|timed| timed.next_deadline()).is_some()
+        {
             return Err(Violation::new(
                 Invariant::LogTime,
                 format!("n{node} hibernates as the leader with a deadline"),
@@ -151,7 +154,15 @@ impl World {
     /// Returns a message while a running member is awake although the group has nothing to do.
     fn missing_sleep(&mut self) -> Option<String> {
         let Some(leader) = self.leader() else { return Some("there is no leader".into()) };
-        if self.nodes[leader].running.as_mut()?.state.machine().next_deadline().is_some() {
+        if self.nodes[leader]
+            .running
+            .as_mut()?
+            .state
+            .machine()
+            .timed()
+            .and_then(|timed| timed.next_deadline())
+            .is_some()
+        {
             return None;
         }
         let is_awake = |node: &usize| self.nodes[*node].running.as_ref().is_some_and(|it| !it.replica.is_hibernating());

@@ -144,7 +144,7 @@ impl World {
             // A network that loses single messages may lose any amount of the time between two entries.
             _ if !self.network.is_reliable() => None,
             Body::Heartbeat { .. } => {
-                self.nodes[node].running.as_mut()?.state.machine().next_deadline()?;
+                self.nodes[node].running.as_mut()?.state.machine().timed()?.next_deadline()?;
                 self.floor(node)
             }
             Body::RequestVoteResponse { granted: true } => self.nodes[node].running.as_ref()?.pace.witness,
@@ -180,9 +180,10 @@ impl World {
             return Ok(());
         }
         let machine = running.state.machine();
-        let Some(logged) = machine.log_time().map(duration) else { return Ok(()) };
-        let term = raft.term();
         let applied = machine.applied().applied;
+        let Some(timed) = machine.timed() else { return Ok(()) };
+        let logged = duration(timed.log_time());
+        let term = raft.term();
         let slowest = self.pace.slowest.read(now);
         let Some(Witness { floor, .. }) = floor else {
             if raft.term_at(applied) == Some(term) {
@@ -199,7 +200,7 @@ impl World {
         // Format 1 has no time entries, although a typed state machine can have deadlines in it.
         let has_time = self.ghost.format_at(applied) > 1;
         let can_write = has_time && applied == raft.last_index() && !raft.is_transferring() && !raft.is_full();
-        let Some(deadline) = machine.next_deadline().filter(|_| can_write) else { return Ok(()) };
+        let Some(deadline) = timed.next_deadline().filter(|_| can_write) else { return Ok(()) };
         let due = duration(deadline).clamp(logged + TIME_RESOLUTION, logged + UNLOGGED_MAX - 2 * LOSS_MAX);
         if floor < due {
             return Ok(());

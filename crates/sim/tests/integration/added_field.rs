@@ -76,8 +76,8 @@ struct Links(Rc<RefCell<Vec<Arc<Link>>>>);
 impl Links {
     fn recording<M: TypedMachine>(self, open: impl Fn() -> Typed<M>) -> impl Fn() -> Typed<M> {
         move || {
-            let machine = open();
-            self.0.borrow_mut().push(Link::of(&machine).unwrap());
+            let mut machine = open();
+            self.0.borrow_mut().push(Link::of(&mut machine).unwrap());
             machine
         }
     }

@@ -11,12 +11,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Rng};
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, Rng};
 use coracle_sim::{
     Failure, FaultMix, Invariant, Options, Report, Workload, run_with,
     typed::{Completed, TypedWorkload},
 };
-use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_storage::{Applied, MachineRoles, Result, SnapshotReader, SnapshotSource, StateMachine, Timed};
 use coracle_test_scope::{require, runs_long_tests};
 use coracle_typed::{ApplyContext, Typed, TypedMachine, wire::Command};
 use serde::{Deserialize, Serialize};
@@ -322,14 +322,6 @@ impl StateMachine for Tampered {
         self.machine.apply(&entries.iter().map(rewrite).collect::<Vec<_>>(), replies)
     }
 
-    fn log_time(&self) -> Option<LogTime> {
-        self.machine.log_time()
-    }
-
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.machine.next_deadline()
-    }
-
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         self.machine.query(query)
     }
@@ -358,11 +350,21 @@ impl StateMachine for Tampered {
         self.machine.install(index, &mut &bytes[..])
     }
 
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
+    }
+}
+
+impl MachineRoles for Tampered {
     fn state_hash(&mut self) -> Option<u64> {
         self.machine.state_hash().filter(|_| !self.hides_hash)
     }
 
-    fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.machine.typed_link()
+    fn link(&mut self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.machine.roles()?.link()
+    }
+
+    fn timed(&mut self) -> Option<&mut dyn Timed> {
+        self.machine.timed()
     }
 }

@@ -1,7 +1,7 @@
 //! Crashes after each call to the disk, with many sets of unsynced sectors that survive.
 
 use coracle_core::EntryBatch;
-use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError, Store};
+use coracle_storage::{DeleteGroups, LogBatch, LogStore, RecoveredLog, StorageError};
 use coracle_test_scope::quick_or_full;
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open, singles, sparse, states};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_core::GroupId;
 use coracle_storage::{
-    Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
+    Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store, StoreRoles,
     conformance::{self, Subject},
 };
 use coracle_storage_memory::MemoryStore;
@@ -49,6 +49,10 @@ impl Store for SimStore {
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.rest.kv(group)
+    }
+
+    fn roles(&self) -> StoreRoles<'_> {
+        StoreRoles::default()
     }
 }
 

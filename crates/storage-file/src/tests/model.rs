@@ -1,6 +1,6 @@
 //! Random writes, compared with a log in memory.
 
-use coracle_storage::{LogBatch, LogStore, Store};
+use coracle_storage::{DeleteGroups, LogBatch, LogStore};
 use proptest::prelude::*;
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open};

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, sync::Arc};
 
 use coracle_core::{GroupId, Index, LogRead};
 use coracle_storage::{
-    Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store,
+    Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store, StoreRoles,
     conformance::{self, Subject},
 };
 use coracle_storage_file::{FileOptions, FileStore};
@@ -47,12 +47,8 @@ impl Store for Durable {
         self.0.kv(group)
     }
 
-    fn can_delete_groups(&self) -> bool {
-        self.0.can_delete_groups()
-    }
-
-    fn delete_group(&self, group: GroupId) -> Result<()> {
-        self.0.delete_group(group)
+    fn roles(&self) -> StoreRoles<'_> {
+        self.0.roles()
     }
 }
 
@@ -147,7 +143,7 @@ fn snapshots_conform() {
 
 #[test]
 fn groups_conform() {
-    assert!(subject().store.can_delete_groups());
+    assert!(subject().store.roles().deletion.is_some());
     conformance::groups(subject);
 }
 

@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{
-    FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError, ValueStart, VisitRow,
-    VisitStart, internal::simulator::limit,
+    BackgroundWrites, Detail, FlushJob, KvBatch, KvOp, KvRoles, KvStore, MakeValue, Page, Result, Rows, ScanRange,
+    StorageError, ValueStart, VisitRow, VisitValue, internal::simulator::limit,
 };
 use parking_lot::MutexGuard;
 use redb::ReadableTable;
@@ -17,7 +17,7 @@ use redb::ReadableTable;
 use super::{
     Engine, Shared,
     group::{Frozen, Group, Layers},
-    scan::{self, Chunk, Request, Values},
+    scan::{self, Chunk, Request},
 };
 use crate::{
     buffer::{filter::KeyHash, gaps},
@@ -213,7 +213,7 @@ impl RedbKv {
         }
     }
 
-    fn visit_rows(&self, range: &ScanRange, request: Request, visit: &mut VisitStart<'_>) -> Result<()> {
+    fn visit_rows(&self, range: &ScanRange, request: Request, visit: &mut VisitRow<'_>) -> Result<()> {
         let mut rest = range.clone();
         let mut tombstones_max = request.count_max.max(2 * GAP_ROWS);
         let mut start = None;
@@ -319,53 +319,16 @@ impl KvStore for RedbKv {
         self.with_value(key, |value| value.map(Bytes::copy_from_slice))
     }
 
-    fn inspect(&self, key: &[u8], see: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        self.with_value(key, see)
-    }
-
-    fn inspect_start(&self, key: &[u8], see: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        self.with_stored(key, |stored| {
-            let values = &self.engine.shared.database.values;
-            let mut buffer = Vec::new();
-            see(match stored {
-                None => None,
-                Some(Stored::Inline(value)) => Some(ValueStart::whole(value)),
-                Some(Stored::Pointer(pointer)) => Some(values.start(key, pointer, &mut buffer)?),
-            });
-            Ok(())
-        })
-    }
-
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         let mut buffer = Vec::new();
         let mut lengths = Vec::new();
-        self.visit(range, count_max, bytes_max, &mut |key, value| {
+        self.visit(range, Detail::Value, count_max, bytes_max, &mut |key, value| {
             buffer.extend_from_slice(key);
-            buffer.extend_from_slice(value);
-            lengths.push((key.len(), value.len()));
+            buffer.extend_from_slice(value.bytes);
+            lengths.push((key.len(), value.len));
         })?;
         let mut buffer = Bytes::from(buffer);
         Ok(lengths.into_iter().map(|(key, value)| (buffer.split_to(key), buffer.split_to(value))).collect())
-    }
-
-    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        let request = Request { count_max, bytes_max, values: Values::Whole };
-        self.visit_rows(range, request, &mut |key, value| visit(key, value.bytes))
-    }
-
-    fn visit_starts(
-        &self,
-        range: &ScanRange,
-        count_max: usize,
-        bytes_max: usize,
-        visit: &mut VisitStart<'_>,
-    ) -> Result<()> {
-        self.visit_rows(range, Request { count_max, bytes_max, values: Values::Start }, visit)
-    }
-
-    fn visit_keys(&self, range: &ScanRange, count_max: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
-        let request = Request { count_max, bytes_max: usize::MAX, values: Values::None };
-        self.visit_rows(range, request, &mut |key, _| visit(key))
     }
 
     fn flush(&self) -> Result<Index> {
@@ -381,17 +344,6 @@ impl KvStore for RedbKv {
             self.engine.shared.take_companions();
         }
         self.commit(target, false)
-    }
-
-    /// Starts the commit at once, so that groups share it even if their jobs run one after another.
-    fn begin_flush(&self) -> Result<Option<FlushJob>> {
-        let mut layers = self.group.lock();
-        let kv = self.clone();
-        let target = layers.written;
-        if layers.is_unfrozen(target) && layers.has_room() && !layers.is_staging && !layers.is_replacing {
-            self.freeze(&mut layers);
-        }
-        Ok(Some(Box::new(move || kv.commit(target, true))))
     }
 
     /// Keeps the old rows until the new ones are complete.
@@ -423,6 +375,53 @@ impl KvStore for RedbKv {
         let layers = self.group.lock();
         let room = layers.room(shared.freeze_bytes(), shared.buffer_bytes());
         shared.is_cached() && layers.cold_from.is_none() && bytes.saturating_mul(BYTES_FACTOR) <= room
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.background = Some(self);
+        roles
+    }
+
+    fn inspect(&self, key: &[u8], detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        if detail == Detail::Value {
+            return self.with_value(key, |value| visit(value.map(ValueStart::whole)));
+        }
+        self.with_stored(key, |stored| {
+            let values = &self.engine.shared.database.values;
+            let mut buffer = Vec::new();
+            visit(match stored {
+                None => None,
+                Some(Stored::Inline(value)) => Some(ValueStart::whole(value)),
+                Some(Stored::Pointer(pointer)) => Some(values.start(key, pointer, &mut buffer)?),
+            });
+            Ok(())
+        })
+    }
+
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        let bytes_max = if detail == Detail::Key { usize::MAX } else { bytes_max };
+        self.visit_rows(range, Request { count_max, bytes_max, values: detail }, visit)
+    }
+}
+
+impl BackgroundWrites for RedbKv {
+    /// Starts the commit at once, so that groups share it even if their jobs run one after another.
+    fn begin_flush(&self) -> Result<FlushJob> {
+        let mut layers = self.group.lock();
+        let kv = self.clone();
+        let target = layers.written;
+        if layers.is_unfrozen(target) && layers.has_room() && !layers.is_staging && !layers.is_replacing {
+            self.freeze(&mut layers);
+        }
+        Ok(Box::new(move || kv.commit(target, true)))
     }
 
     fn is_congested(&self) -> bool {

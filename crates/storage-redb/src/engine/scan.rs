@@ -3,7 +3,7 @@
 use std::ops::{self, Bound};
 
 use bytes::Bytes;
-use coracle_storage::{Result, ScanRange, ValueStart, VisitStart};
+use coracle_storage::{Detail, Result, ScanRange, ValueStart, VisitRow};
 use redb::{Range, ReadableTable};
 
 use super::group::Frozen;
@@ -18,16 +18,7 @@ use crate::{
 pub(crate) struct Request {
     pub(crate) count_max: usize,
     pub(crate) bytes_max: usize,
-    pub(crate) values: Values,
-}
-
-/// The part of each value that a read needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Values {
-    /// Values appear empty.
-    None,
-    Start,
-    Whole,
+    pub(crate) values: Detail,
 }
 
 /// A copy of the newest changes in a range, so that the group need not stay locked while committed rows are read.
@@ -68,7 +59,7 @@ impl Chunk {
             let value = value.and_then(|value| if let Stored::Inline(value) = value { Some(value) } else { None });
             values += usize::from(value.is_some());
             chunk.buffer.extend_from_slice(key);
-            chunk.buffer.extend_from_slice(value.filter(|_| needed != Values::None).unwrap_or_default());
+            chunk.buffer.extend_from_slice(value.filter(|_| needed != Detail::Key).unwrap_or_default());
             chunk.rows.push((start..start + key.len(), value.map(|_| chunk.buffer.len())));
         }
         chunk
@@ -191,7 +182,7 @@ pub(crate) fn visit(
     range: &ScanRange,
     Request { count_max, bytes_max, values }: Request,
     skipped: &mut usize,
-    visit: &mut VisitStart<'_>,
+    visit: &mut VisitRow<'_>,
 ) -> Result<Option<Bytes>> {
     let from = slice(&range.from);
     let to = slice(&range.to);
@@ -220,8 +211,8 @@ pub(crate) fn visit(
             Item::Committed(key, row) => database.decode(key.value(), row.value())?,
         };
         let value = match (values, stored) {
-            (Values::None, _) => ValueStart::whole(&[]),
-            (Values::Start, Stored::Pointer(pointer)) => database.values.start(item.key(), pointer, &mut buffer)?,
+            (Detail::Key, _) => ValueStart::whole(&[]),
+            (Detail::Start, Stored::Pointer(pointer)) => database.values.start(item.key(), pointer, &mut buffer)?,
             _ => ValueStart::whole(database.value(item.key(), stored, &mut buffer)?),
         };
         first.get_or_insert_with(|| Bytes::copy_from_slice(item.key()));

@@ -11,6 +11,7 @@ use std::{
 use coracle_storage::{
     Result, StorageError,
     files::{self, Access, Directory},
+    internal::DiskPolicy,
 };
 
 use super::{device::DataFile, rename};
@@ -105,7 +106,7 @@ impl Disk for FileSystem {
     }
 
     fn reserve_bytes(&self, path: &Path) -> Result<u64> {
-        Ok(volume(path)?.map_or(0, |volume| files::default_reserve(volume.size_bytes)))
+        Ok(volume(path)?.map_or(0, |volume| DiskPolicy::default_reserve(volume.size_bytes)))
     }
 
     fn available_bytes(&self, path: &Path) -> Result<u64> {

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError, crc32, files};
+use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange, StorageError, crc32, files};
 
 use self::pages::{Link, Node, Pages, Tree};
 use crate::{
@@ -263,5 +263,9 @@ impl KvStore for Rows {
 
     fn replace_end(&self, _: Index) -> Result<()> {
         self.read_only()
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
     }
 }

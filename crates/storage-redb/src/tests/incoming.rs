@@ -12,7 +12,7 @@ fn c08_incoming_rows_survive_a_restart_only_once_they_are_sealed() {
     for is_sealed in [false, true] {
         let (_directory, path, engine) = new_engine();
         let kv = engine.kv(GROUP).unwrap();
-        let incoming = kv.incoming().unwrap();
+        let incoming = kv.roles().incoming.unwrap();
         incoming.begin(9 << 20).unwrap();
         incoming.add(vec![("new".into(), vec![7; 9 << 20].into())]).unwrap();
         kv.write(vec![put("old", "1")], Index(3)).unwrap();
@@ -24,9 +24,9 @@ fn c08_incoming_rows_survive_a_restart_only_once_they_are_sealed() {
         let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
         let keys = || Vec::from_iter(kv.scan(&ScanRange::all(), 9, usize::MAX).unwrap().into_iter().map(|row| row.0));
         assert_eq!(keys(), ["old"]);
-        assert_eq!(kv.incoming().unwrap().label().unwrap(), is_sealed.then(|| "label".into()));
+        assert_eq!(kv.roles().incoming.unwrap().label().unwrap(), is_sealed.then(|| "label".into()));
         if is_sealed {
-            kv.incoming().unwrap().switch(Index(9)).unwrap();
+            kv.roles().incoming.unwrap().switch(Index(9)).unwrap();
             assert_eq!((keys(), kv.applied().unwrap()), (vec![Bytes::from("new")], Some(Index(9))));
         }
     }
@@ -37,10 +37,10 @@ fn c30_incoming_rows_leave_half_of_the_configured_reserve() {
     let (directory, _, engine) = new_engine();
     let kv = engine.kv(GROUP).unwrap();
     let free = files::disk_space(directory.path()).unwrap().free_bytes;
-    kv.incoming().unwrap().begin(1 << 20).unwrap();
+    kv.roles().incoming.unwrap().begin(1 << 20).unwrap();
     engine.set_reserve(4 * free);
     assert!(
-        matches!(kv.incoming().unwrap().begin(1 << 20), Err(StorageError::Full { needed, .. }) if needed > free / 2)
+        matches!(kv.roles().incoming.unwrap().begin(1 << 20), Err(StorageError::Full { needed, .. }) if needed > free / 2)
     );
 }
 
@@ -53,7 +53,7 @@ fn c35_only_the_sole_group_deletes_damaged_data_and_never_diverged_data() {
         kv.set_aside("it has diverged").unwrap();
         engine.engines.current().shared.stop(&StorageError::damaged("the state", "a test"));
         kv.set_aside("it is damaged").unwrap();
-        kv.incoming().unwrap().delete_damaged().unwrap();
+        kv.roles().incoming.unwrap().delete_damaged().unwrap();
         assert_eq!(["aside", "diverged.1"].map(|kind| path.with_extension(kind).exists()), [!is_sole, true]);
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound, path::Path, sync::Arc, time::Instan
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvOp, KvStore, ScanRange, conformance};
+use coracle_storage::{BackgroundWrites, KvOp, KvStore, ScanRange, conformance};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{GROUP, TIME_MAX, put};

@@ -17,7 +17,8 @@ use std::{
 
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    Durability, Identity, KvEngine, KvOp, KvStore, LogStore, Result, ScanRange, SnapshotStore, StorageError, Store,
+    DeleteGroups, Durability, Identity, KvEngine, KvOp, KvStore, LogStore, Result, ScanRange, SnapshotStore,
+    StorageError, Store, StoreRoles,
     conformance::{self, Subject},
 };
 use coracle_storage_memory::MemoryStore;
@@ -57,9 +58,15 @@ impl Store for RedbStore {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.engine.kv(group)
     }
-    fn can_delete_groups(&self) -> bool {
-        self.engine.can_delete_groups()
+
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = StoreRoles::default();
+        roles.deletion = Some(self);
+        roles
     }
+}
+
+impl DeleteGroups for RedbStore {
     fn delete_group(&self, group: GroupId) -> Result<()> {
         self.other.delete_group(group).and_then(|()| self.engine.delete_group(group))
     }

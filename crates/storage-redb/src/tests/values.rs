@@ -12,7 +12,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvEngine, KvOp, KvStore, ScanRange, StorageError};
+use coracle_storage::{Detail, KvEngine, KvOp, KvStore, ScanRange, StorageError};
 use proptest::prelude::*;
 use redb::ReadableTable;
 
@@ -397,7 +397,7 @@ fn key_scan_reads_no_values() {
     let (_engine, kv) = SimDisk::new(image).start(Mode::Plain, 0).unwrap();
     kv.write(vec![KvOp::Delete(key(1).into()), put("0002a", "buffered")], Index(9)).unwrap();
     let mut keys = Vec::new();
-    kv.visit_keys(&ScanRange::all(), 9, &mut |key| keys.push(key.to_vec())).unwrap();
+    kv.visit(&ScanRange::all(), Detail::Key, 9, usize::MAX, &mut |key, _| keys.push(key.to_vec())).unwrap();
     assert_eq!(keys, ["0000", "0002", "0002a", "0003"].map(str::as_bytes));
     assert!(kv.get(b"0000").is_err(), "reading a value would have failed");
 }
@@ -415,7 +415,8 @@ fn start_of_a_large_value_is_verified_once_and_then_remembered() {
     let kv = engine.kv(GROUP).unwrap();
     let start = |key: &str| {
         let mut found = None;
-        kv.inspect_start(key.as_bytes(), &mut |start| found = start.map(|it| (it.bytes[0], it.len))).map(|()| found)
+        kv.inspect(key.as_bytes(), Detail::Start, &mut |start| found = start.map(|it| (it.bytes[0], it.len)))
+            .map(|()| found)
     };
     assert_eq!(start("r").unwrap(), Some((b'r', 300_000)));
     write(&*kv, values(["s", "t"]));
@@ -425,7 +426,7 @@ fn start_of_a_large_value_is_verified_once_and_then_remembered() {
     assert_eq!(["r", "s"].map(|key| start(key).unwrap()), [Some((b'r', 300_000)), Some((b's', 300_000))]);
     let range = ScanRange { from: Bound::Included("r".into()), ..ScanRange::all() };
     let mut starts = Vec::new();
-    kv.visit_starts(&range, 3, usize::MAX, &mut |_, start| starts.push(start.bytes[0])).unwrap();
+    kv.visit(&range, Detail::Start, 3, usize::MAX, &mut |_, start| starts.push(start.bytes[0])).unwrap();
     assert_eq!(starts, b"rst");
     assert!(start("u").unwrap_err().is_damage());
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    KvOp, LogBatch, Result, Store,
+    DeleteGroups, KvOp, LogBatch, Result, Store,
     conformance::{self, Subject},
 };
 use coracle_storage_redis::RedisStore;

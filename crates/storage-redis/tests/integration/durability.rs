@@ -8,7 +8,7 @@ use crate::common::{
     options, url_of,
     writer::{append, assert_stopped, checked, weaker, write},
 };
-use coracle_storage::{Durability, StorageError, Store};
+use coracle_storage::{Durability, RemoteStore, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore};
 use coracle_test_scope::{has_redis, require};
 use coracle_wait::wait_until;

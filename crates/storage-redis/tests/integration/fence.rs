@@ -14,7 +14,7 @@ use crate::common::{
     writer::{GROUP, Writer, append, assert_stopped, checked, write},
 };
 use coracle_core::Index;
-use coracle_storage::{StorageError, Store};
+use coracle_storage::{RemoteStore, StorageError, Store};
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
 use coracle_test_scope::{has_redis, require};
 use coracle_wait::wait_until;

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{CountKeys, KvOp, Prefetch, ScanRange, StorageError, Store};
+use coracle_storage::{Detail, KvOp, ScanRange, StorageError, Store};
 use coracle_storage_redis::RedisStore;
 use coracle_test_scope::{has_redis, require};
 
@@ -52,9 +52,9 @@ fn acl_for_0_1_3_still_works() {
     let server = Server::start();
     let kv = open(&server, COMMANDS_0_1_3.split_whitespace()).unwrap().kv(GroupId(1)).unwrap();
     kv.write(vec![KvOp::Put("a".into(), "1".into())], Index(1)).unwrap();
-    kv.capabilities().get::<dyn Prefetch>().unwrap().prefetch(&["a".into(), "b".into()]).unwrap();
+    kv.roles().prefetch.unwrap().prefetch(&["a".into(), "b".into()]).unwrap();
     assert_eq!([kv.get(b"a").unwrap(), kv.get(b"b").unwrap()], [Some("1".into()), None]);
-    assert!(kv.capabilities().get::<dyn CountKeys>().is_none());
+    assert!(kv.roles().counter.is_none());
 }
 
 #[test]
@@ -67,8 +67,8 @@ fn keys_are_counted_and_listed_without_their_values() {
     // Reading a value now fails.
     server.ask(&["SET", "coracle:{n1}:kv:1:values", "not a hash"]);
     let range = ScanRange { from: Bound::Excluded(key(9)), ..ScanRange::all() };
-    assert_eq!(kv.capabilities().get::<dyn CountKeys>().unwrap().count_keys(&range).unwrap(), 290);
+    assert_eq!(kv.roles().counter.unwrap().count_keys(&range).unwrap(), 290);
     let mut keys = Vec::new();
-    kv.visit_keys(&range, 200, &mut |key| keys.push(key.to_vec())).unwrap();
+    kv.visit(&range, Detail::Key, 200, usize::MAX, &mut |key, _| keys.push(key.to_vec())).unwrap();
     assert_eq!(keys, (10..210).map(key).collect::<Vec<_>>());
 }

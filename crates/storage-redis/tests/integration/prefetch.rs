@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvOp, Prefetch, Store};
+use coracle_storage::{KvOp, Store};
 use coracle_test_scope::{has_redis, require};
 
 use crate::common::Server;
@@ -24,7 +24,7 @@ fn prefetched_values_need_no_server_and_never_hide_a_write() {
     };
     let puts = (0..keys.len()).filter_map(|at| Some(KvOp::Put(keys[at].clone(), value(at)?)));
     kv.write(puts.collect(), Index(1)).unwrap();
-    kv.capabilities().get::<dyn Prefetch>().unwrap().prefetch(&keys).unwrap();
+    kv.roles().prefetch.unwrap().prefetch(&keys).unwrap();
 
     kv.write(vec![KvOp::Put(keys[0].clone(), "new".into()), KvOp::Delete(keys[1].clone())], Index(2)).unwrap();
     assert_eq!([kv.get(&keys[0]).unwrap(), kv.get(&keys[1]).unwrap()], [Some("new".into()), None]);

@@ -80,7 +80,7 @@ fn key_scan_reads_no_values() {
     kv.flush().unwrap();
     kv.tree.remove(rows::part_key(0, 1)).unwrap();
     let mut keys = Vec::new();
-    kv.visit_keys(&ScanRange::all(), 9, &mut |key| keys.push(key.to_vec())).unwrap();
+    kv.visit(&ScanRange::all(), Detail::Key, 9, usize::MAX, &mut |key, _| keys.push(key.to_vec())).unwrap();
     assert_eq!(keys, [b"a"]);
 }
 

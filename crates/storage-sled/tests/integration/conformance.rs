@@ -62,7 +62,7 @@ fn snapshots_conform() {
 
 #[test]
 fn groups_conform() {
-    assert!(subject().store.can_delete_groups());
+    assert!(subject().store.roles().deletion.is_some());
     conformance::groups(subject);
 }
 

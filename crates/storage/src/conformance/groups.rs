@@ -21,12 +21,10 @@ const PARTIAL: u64 = 99;
 pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     cluster_ids_survive_reopen(factory());
     let subject = factory();
-    if subject.store().can_delete_groups() {
+    if subject.store().roles().deletion.is_some() {
         deleted_group_reads_as_never_written(subject);
         deleted_group_can_be_written_again(factory());
         other_groups_are_written_during_a_deletion(factory());
-    } else {
-        check_invalid("Store::delete_group without support for it", subject.store().delete_group(GROUP));
     }
 }
 
@@ -105,7 +103,7 @@ fn check_deleted(store: &Arc<dyn Store>, group: GroupId) {
 }
 
 fn delete(store: &Arc<dyn Store>, group: GroupId) {
-    store.delete_group(group).expect("Store::delete_group failed");
+    store.delete_group(group).expect("DeleteGroups::delete_group failed");
 }
 
 fn deleted_group_reads_as_never_written<S: Subject>(subject: S) {

@@ -11,7 +11,7 @@ use coracle_core::Index;
 use super::{
     GROUP, OTHER, Subject, brief, check_eq, check_invalid, check_list, check_value, describe, pattern, reopened,
 };
-use crate::{CountKeys, KvBatch, KvOp, KvStore, Page, ScanRange, StorageError, ValueStart};
+use crate::{Detail, KvBatch, KvOp, KvStore, Page, ScanRange, StorageError, ValueStart};
 
 pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     new_store_has_no_keys(factory());
@@ -88,10 +88,10 @@ impl Data {
     fn check_first_keys(&self, range: &ScanRange, expected: impl Iterator<Item = (Bytes, Bytes)>) {
         const COUNT_MAX: usize = 5;
         let mut found = Vec::new();
-        let mut visit = |key: &[u8]| found.push(Bytes::copy_from_slice(key));
-        self.0.visit_keys(range, COUNT_MAX, &mut visit).expect("KvStore::visit_keys failed");
+        let mut visit = |key: &[u8], _: ValueStart<'_>| found.push(Bytes::copy_from_slice(key));
+        self.0.visit(range, Detail::Key, COUNT_MAX, 1 << 20, &mut visit).expect("KvStore::visit failed");
         let expected: Vec<Bytes> = expected.take(found.len().clamp(1, COUNT_MAX)).map(|(key, _)| key).collect();
-        let call = format!("KvStore::visit_keys of {}", brief(range));
+        let call = format!("KvStore::visit of the keys in {}", brief(range));
         check_list(call, &found, &expected, |key| describe(Some(key)));
     }
 
@@ -269,11 +269,12 @@ fn reads_see_changes_after_a_flush<S: Subject>(subject: S) {
         let expected = rows.get(&key).map(|value| &value[..]);
         data.check_value(&key, expected);
         let mut calls = 0;
-        let mut visit = |value: Option<&[u8]>| {
+        let mut visit = |value: Option<ValueStart<'_>>| {
             calls += 1;
+            let value = value.map(|value| value.bytes);
             check_value(format_args!("KvStore::inspect of {}", describe(Some(&key))), value, expected);
         };
-        data.0.inspect(&key, &mut visit).expect("KvStore::inspect failed");
+        data.0.inspect(&key, Detail::Value, &mut visit).expect("KvStore::inspect failed");
         check_eq("number of `visit` calls by KvStore::inspect", calls, 1);
     }
     check_ranges(&data, &rows);
@@ -312,7 +313,7 @@ fn check_range(data: &Data, rows: &Rows, from: &Bound<Bytes>, to: &Bound<Bytes>)
     let inside = rows.iter().filter(|(key, _)| is_above(key) && is_below(key));
     let expected = inside.map(|(key, value)| (key.clone(), value.clone()));
     let range = ScanRange { from: from.clone(), to: to.clone(), reverse: false };
-    if let Some(counter) = data.0.capabilities().get::<dyn CountKeys>() {
+    if let Some(counter) = data.0.roles().counter {
         let count = counter.count_keys(&range).expect("CountKeys::count_keys failed");
         check_eq(format!("CountKeys::count_keys of {}", brief(&range)), count, expected.clone().count() as u64);
     }
@@ -384,14 +385,16 @@ fn value_starts_match_whole_values<S: Subject>(subject: S) {
         let mut visited = Vec::new();
         for key in sizes.map(key).into_iter().chain(["missing".to_owned()]) {
             let mut inspect = |start: Option<ValueStart<'_>>| inspected.extend(start.map(seen));
-            data.0.inspect_start(key.as_bytes(), &mut inspect).expect("inspect_start fails");
+            data.0.inspect(key.as_bytes(), Detail::Start, &mut inspect).expect("KvStore::inspect failed");
         }
         for size in sizes {
             let range = ScanRange { from: Bound::Included(key(size).into()), ..ScanRange::all() };
-            data.0.visit_starts(&range, 1, 1, &mut |_, start| visited.push(seen(start))).expect("visit_starts fails");
+            data.0
+                .visit(&range, Detail::Start, 1, 1, &mut |_, start| visited.push(seen(start)))
+                .expect("KvStore::visit failed");
         }
-        assert_eq!(inspected, expected, "inspect_start returns other lengths or bytes than were written");
-        assert_eq!(visited, expected, "visit_starts returns other lengths or bytes than were written");
+        assert_eq!(inspected, expected, "KvStore::inspect returns other lengths or bytes than were written");
+        assert_eq!(visited, expected, "KvStore::visit returns other lengths or bytes than were written");
     };
     data.write(sizes.map(|size| put(key(size), pattern(size))).into(), 1);
     check(&data);
@@ -535,7 +538,7 @@ fn data_that_is_set_aside_gives_way_to_empty_data<S: Subject>(subject: S) {
     let data = Data::open(&subject);
     for round in 1..=2 {
         data.write(vec![put("old", "value")], round);
-        if !data.0.set_aside("a conformance check").expect("KvStore::set_aside failed") {
+        if !data.0.set_aside("a conformance check").expect("KvRepair::set_aside failed") {
             return data.check_rows(&rows([("old", "value")]));
         }
         data.check_applied(0);

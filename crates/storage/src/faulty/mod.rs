@@ -18,7 +18,7 @@ use coracle_core::{ClusterId, GroupId};
 
 pub use self::faults::{Fault, Faults, Op};
 use self::{kv::FaultyKv, log::FaultyLog, snapshot::FaultySnapshots};
-use crate::{Capabilities, Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use crate::{DeleteGroups, Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store, StoreRoles};
 
 /// A store whose operations fail as configured by [`Faults`]. Clones share the same store.
 #[derive(Clone)]
@@ -73,6 +73,7 @@ impl std::fmt::Debug for FaultyStore {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Store for FaultyStore {
     fn engine(&self) -> &'static str {
         self.inner.engine()
@@ -80,18 +81,6 @@ impl Store for FaultyStore {
 
     fn durability(&self) -> Durability {
         self.inner.durability()
-    }
-
-    fn durability_doubt(&self) -> Option<&'static str> {
-        self.inner.durability_doubt()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    fn may_answer(&self) -> bool {
-        self.inner.may_answer()
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
@@ -106,16 +95,6 @@ impl Store for FaultyStore {
         self.inner.set_cluster(group, cluster)
     }
 
-    fn can_delete_groups(&self) -> bool {
-        self.inner.can_delete_groups()
-    }
-
-    fn delete_group(&self, group: GroupId) -> Result<()> {
-        // Cached writes would otherwise reach the inner store after the deletion.
-        self.log.write_cache()?;
-        self.inner.delete_group(group)
-    }
-
     fn log(&self) -> Arc<dyn LogStore> {
         self.log.clone()
     }
@@ -124,11 +103,21 @@ impl Store for FaultyStore {
         Ok(Arc::new(FaultySnapshots::new(self.inner.snapshots(group)?, self.faults.clone())))
     }
 
-    fn has_begun_snapshot(&self, group: GroupId) -> Result<bool> {
-        self.inner.has_begun_snapshot(group)
-    }
-
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(Arc::new(FaultyKv::new(self.inner.kv(group)?, self.faults.clone())))
+    }
+
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = self.inner.roles();
+        roles.deletion = roles.deletion.and(Some(self));
+        roles
+    }
+}
+
+impl DeleteGroups for FaultyStore {
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        // Cached writes would otherwise reach the inner store after the deletion.
+        self.log.write_cache()?;
+        self.inner.delete_group(group)
     }
 }

@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path};
 
 use super::volume::{self, FileSystem};
-use crate::{Durability, Result};
+use crate::{DiskMeasurement, Durability, Result};
 
 /// Returns the durability of a synced write in this directory. It survives power loss on APFS and HFS+ on macOS, on
 /// NTFS on Windows, and on every file system that is not memory-backed on Linux.
@@ -47,13 +47,13 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace> {
     volume::space(path).map_err(super::io("check free space in", path))
 }
 
-/// Returns the disk reserve that a node keeps by default on a volume of this size.
+/// Like [`disk_space`], for [`Volume::measure`](crate::Volume::measure). The store adds its own claims.
 ///
-/// The lower bound covers new log segments, one last large write, and the pages that deletes rewrite. There is an upper
-/// bound because a large volume may be shared, and nearly full for other reasons.
-#[doc(hidden)]
-pub fn default_reserve(volume_bytes: u64) -> u64 {
-    (volume_bytes / 20).clamp(32 << 20, 1 << 30).min(volume_bytes / 3)
+/// # Errors
+/// Fails if the operating system cannot report the space.
+pub fn measure(path: &Path) -> Result<DiskMeasurement> {
+    let space = disk_space(path)?;
+    Ok(DiskMeasurement { size: space.size_bytes, free: space.free_bytes, ..DiskMeasurement::default() })
 }
 
 /// Returns the total size of the files in a directory, excluding holes in sparse files. Files deleted during the scan
@@ -64,7 +64,6 @@ pub fn directory_bytes(dir: &Path) -> u64 {
 }
 
 /// Like [`directory_bytes`], for a file or a directory.
-#[doc(hidden)]
 pub fn allocated_bytes(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_dir() => directory_bytes(path),

@@ -17,11 +17,9 @@ mod volume;
 
 pub use at::Access;
 pub use device::{
-    DiskSpace, can_reserve, directory_bytes, disk_space, durability, ephemeral_file_system, evict_pages, is_full,
-    is_unreadable,
+    DiskSpace, allocated_bytes, can_reserve, directory_bytes, disk_space, durability, ephemeral_file_system,
+    evict_pages, is_full, is_unreadable, measure,
 };
-#[doc(hidden)]
-pub use device::{allocated_bytes, default_reserve};
 pub use directory::Directory;
 pub use entries::{open_for_sync, retry_while_in_use};
 pub use locks::{lock, lock_shared};

@@ -3,11 +3,7 @@
 pub mod panics;
 pub mod simulator;
 
-pub use crate::{
-    disk_policy::{DiskMeasurement, DiskPolicy, DiskRoom},
-    incoming::DisposableState,
-    required_files::RequiredFiles,
-};
+pub use crate::disk_policy::{DiskPolicy, DiskRoom};
 
 /// The reason that a client receives in place of a storage error, whose text is for the operator's log.
 pub const STORAGE_FAILED: &str = "storage failed; see the node's log";

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use coracle_core::Index;
 use parking_lot::RwLock;
 
-use crate::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
+use crate::{
+    Detail, KvBatch, KvOp, KvRepair, KvRoles, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError,
+    ValueStart, VisitValue,
+};
 
 /// Maximum capacity that the value buffer keeps after an update.
 const VALUE_BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -77,11 +80,6 @@ impl KvStore for MemoryKvStore {
         Ok(self.data.read().rows.get(key).map(Bytes::copy_from_slice))
     }
 
-    fn inspect(&self, key: &[u8], visit: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        visit(self.data.read().rows.get(key));
-        Ok(())
-    }
-
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         if range.is_empty() {
             return Ok(Page::new());
@@ -117,14 +115,29 @@ impl KvStore for MemoryKvStore {
         Ok(())
     }
 
-    /// Keeps no copy: nothing could read it, and it would hold its memory until the process exits.
-    fn set_aside(&self, _: &str) -> Result<bool> {
-        *self.data.write() = Data::default();
-        Ok(true)
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles { repair: Some(self), ..KvRoles::default() }
     }
 
-    fn never_blocks(&self) -> bool {
+    fn inspect(&self, key: &[u8], _: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        visit(self.data.read().rows.get(key).map(ValueStart::whole));
+        Ok(())
+    }
+
+    fn is_quick(&self, _: usize) -> bool {
         true
+    }
+}
+
+impl KvRepair for MemoryKvStore {
+    fn check_health(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Keeps no copy: nothing could read it, and it would hold its memory until the process exits.
+    fn set_aside(&self, _: &str) -> Result<()> {
+        *self.data.write() = Data::default();
+        Ok(())
     }
 }
 
@@ -190,7 +203,10 @@ mod tests {
                     assert_eq!(page, [(key.clone(), value.clone())]);
                     read.push(kv.get(&key).unwrap().unwrap());
                     let mut seen = None;
-                    kv.inspect(&key, &mut |bytes| seen = bytes.map(Bytes::copy_from_slice)).unwrap();
+                    kv.inspect(&key, Detail::Value, &mut |value| {
+                        seen = value.map(|it| Bytes::copy_from_slice(it.bytes))
+                    })
+                    .unwrap();
                     assert_eq!(seen.as_ref(), Some(value));
                 }
                 assert_eq!(read, values);

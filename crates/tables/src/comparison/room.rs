@@ -50,11 +50,11 @@ impl RoomRequest {
     /// Returns the next command to propose. Pass its reply, if there is one, to [`on_reply`](RoomRequest::on_reply).
     pub fn poll(&mut self, now: Time) -> Option<Bytes> {
         let node = self.feed.node()?.0;
+        if now.since(self.not_before) > REFUSAL_PAUSE.1 {
+            self.refusal_pause = REFUSAL_PAUSE.0;
+        }
         if !self.feed.shortage().is_some_and(|shortage| shortage.is_state_enough) {
             self.round = None;
-            if now.since(self.not_before) > REFUSAL_PAUSE.1 {
-                self.refusal_pause = REFUSAL_PAUSE.0;
-            }
             return None;
         }
         if now < self.not_before {

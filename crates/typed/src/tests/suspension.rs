@@ -130,8 +130,8 @@ fn c29_verdict_suspends_only_a_replica_that_a_majority_contradicts() {
         })]))
     };
     let replica = |node| {
-        let machine = Typed::new(Diary::<1>::default());
-        Link::of(&machine).unwrap().comparisons().attach(NodeId(node), 0);
+        let mut machine = Typed::new(Diary::<1>::default());
+        Link::of(&mut machine).unwrap().comparisons().attach(NodeId(node), 0);
         machine
     };
     let [a, b, c] = [1, 2, 3].map(|high| high << 64);

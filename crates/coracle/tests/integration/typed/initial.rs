@@ -7,7 +7,7 @@ use coracle::{
     BuildError, MemoryNetwork, ProblemKind, Recovery, StoreOptions,
     core::EntryBatch,
     prelude::*,
-    storage::{self, Applied, MachineKind, SnapshotReader, SnapshotSource, StateMachine},
+    storage::{self, Applied, MachineKind, MachineRoles, SnapshotReader, SnapshotSource, StateMachine},
     testing::{TestCluster, replay_fixture},
     typed::{CustomSnapshot, Index, SnapshotError},
 };
@@ -95,7 +95,13 @@ impl StateMachine for Unattended {
         self.0.install(index, snapshot)
     }
 
-    fn kind(&self) -> MachineKind {
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
+    }
+}
+
+impl MachineRoles for Unattended {
+    fn kind(&mut self) -> MachineKind {
         MachineKind::Typed
     }
 }

@@ -13,7 +13,7 @@ use coracle_core::{
     ClusterFormat::{self, V0_1_2},
     LogTime,
 };
-use coracle_storage::{KvStore, Result, ScanRange};
+use coracle_storage::{Detail, KvStore, Result, ScanRange};
 
 use crate::api::{
     collection::{SPACES_MAX, client_ranges, space},
@@ -152,7 +152,7 @@ impl LevelMachine {
             let range = range.data(false);
             let is_ahead = matches!(&range.from, Bound::Included(from) if *from > first);
             let range = if is_ahead { range } else { ScanRange { from: Bound::Included(first.clone()), ..range } };
-            layout::visit_rows(&**kv, range, FIRST_SCAN_ROWS, false, |row, start| {
+            layout::visit_rows(&**kv, range, FIRST_SCAN_ROWS, Detail::Start, |row, start| {
                 if rows == rows_max || bytes >= bytes_max {
                     counts.uncounted = Some(Bytes::copy_from_slice(row));
                     return Ok(false);

@@ -30,7 +30,7 @@ pub use order::encode_ordered;
 pub(crate) use order::split_previous;
 pub(crate) use request::{Request, decode_request, put_step};
 pub(crate) use space::{decode_quota, is_quota};
-pub use space::{encode_quota, may_grow, uses_margin};
+pub use space::{encode_quota, growth};
 pub(crate) use update::{Outline, is_update, outline, unsupported};
 pub use update::{
     decode_found, decode_lookup, decode_update, decode_updated, encode_found, encode_lookup, encode_update,

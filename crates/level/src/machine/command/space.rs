@@ -3,6 +3,7 @@
 //! The command is the byte 7, then `Option<u64>`. Its reply is encoded like the reply to a user administration command.
 
 use bytes::Bytes;
+use coracle_storage::Growth;
 
 use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
@@ -33,12 +34,23 @@ pub(crate) fn decode_quota(bytes: &[u8]) -> Result<Option<u64>> {
     decode(QUOTA, "quota command", bytes)
 }
 
-/// Returns whether an encoded command may grow the data, judging by the command alone. A leader refuses such commands
-/// while disks are low on space.
+/// Returns how much an encoded command may add to the data, judging by the command alone. A leader refuses growing
+/// commands while disks are low on space.
+pub fn growth(command: &[u8]) -> Growth {
+    if may_grow(command) {
+        Growth::Any
+    } else if uses_margin(command) {
+        Growth::Small
+    } else {
+        Growth::None
+    }
+}
+
+/// Returns whether a command may add any amount.
 ///
 /// Any put counts, since only the state shows whether it overwrites a key. Deletes, sessions, leases, pins and
 /// administration do not, and neither do a procedure's effects that may exceed the quota.
-pub fn may_grow(command: &[u8]) -> bool {
+fn may_grow(command: &[u8]) -> bool {
     let (_, command) = split_user(split_previous(command).1);
     if read_put(command).is_some() {
         return true;
@@ -58,9 +70,8 @@ pub fn may_grow(command: &[u8]) -> bool {
 }
 
 /// Returns whether a command that does not [grow the data](may_grow) may still add a little, such as a put beside a
-/// delete that finds nothing. A leader admits such commands only until they have used half the disk reserve.
-#[doc(hidden)]
-pub fn uses_margin(command: &[u8]) -> bool {
+/// delete that finds nothing.
+fn uses_margin(command: &[u8]) -> bool {
     let (_, command) = split_user(split_previous(command).1);
     match is_update(command).then(|| decode_update(command)) {
         Some(Ok((WriteRequest::Transaction(it), _))) => {

@@ -2,7 +2,7 @@ use std::{ops::Bound, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_1, Entry, Index, Term};
-use coracle_storage::StateMachine;
+use coracle_storage::{MachineCall, StateMachine};
 
 use super::*;
 use crate::{
@@ -62,7 +62,7 @@ fn queries_over_many_keys_are_not_quick() {
         ("page", page(None), page(Some(Revision(1)))),
         ("lease", lease(LeaseId(99)), lease(LEASE)),
     ] {
-        assert!(machine.is_quick_query(&quick) && !machine.is_quick_query(&slow), "{name}");
+        assert!(machine.is_quick(MachineCall::Query(&quick)) && !machine.is_quick(MachineCall::Query(&slow)), "{name}");
     }
 }
 
@@ -88,10 +88,13 @@ fn small_entries_that_touch_many_keys_are_not_quick() {
         ("create", steps(vec![create.clone()]), steps(vec![Step::del("few/0"), create])),
         ("operations", deletes(10), deletes(20_000)),
     ] {
-        let is_quick = |entry| machine.is_quick_apply(&run(&machine, vec![entry]));
+        let is_quick = |entry| machine.is_quick(MachineCall::Apply(&run(&machine, vec![entry])));
         assert!(is_quick(quick) && !is_quick(slow), "{name}");
     }
-    assert!(!machine.is_quick_apply(&run(&machine, vec![clear("few/"); 1000])), "the entries share one budget");
+    assert!(
+        !machine.is_quick(MachineCall::Apply(&run(&machine, vec![clear("few/"); 1000]))),
+        "the entries share one budget"
+    );
 }
 
 #[test]
@@ -99,16 +102,17 @@ fn estimate_looks_inside_the_envelopes_for_users_and_order() {
     let machine = filled();
     let user = UserId(7);
     let count = command::encode_lookup_of(user, None, &ReadRequest::Count(KeyRange::all()));
-    assert!(!machine.is_quick_query(&count));
+    assert!(!machine.is_quick(MachineCall::Query(&count)));
     let revoke = command::encode_update_of(Some(user), &WriteRequest::Revoke(LEASE), None);
     let ordered = Entry::command(command::encode_ordered(SessionId(1), 1, &revoke));
-    assert!(!machine.is_quick_apply(&run(&machine, vec![ordered])));
+    assert!(!machine.is_quick(MachineCall::Apply(&run(&machine, vec![ordered]))));
 }
 
 #[test]
 fn mass_expiry_is_not_quick() {
     for machine in [filled(), machine(vec![puts("many/", MANY, Expiry::After(TTL))])] {
-        let is_quick = |after| machine.is_quick_apply(&run(&machine, vec![Entry::time(LogTime::ZERO.after(after))]));
+        let is_quick =
+            |after| machine.is_quick(MachineCall::Apply(&run(&machine, vec![Entry::time(LogTime::ZERO.after(after))])));
         assert!(is_quick(TTL / 2) && !is_quick(TTL * 2));
     }
 }

@@ -7,7 +7,7 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{ClusterFormat::V0_1_3, Entry, EntryBatch, LogTime, Term};
-use coracle_storage::{SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{SnapshotSource, StateMachine, StorageError, Timed};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

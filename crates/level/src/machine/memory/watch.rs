@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_storage::StateMachine;
+use coracle_storage::Timed;
 use futures_core::Stream;
 use parking_lot::Mutex;
 use tokio::{

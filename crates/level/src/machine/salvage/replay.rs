@@ -7,7 +7,7 @@ use std::{collections::HashSet, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, Index};
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StateMachine};
+use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange, StateMachine};
 use parking_lot::Mutex;
 
 use super::{
@@ -177,5 +177,9 @@ impl KvStore for Recorder {
 
     fn replace_end(&self, applied: Index) -> Result<()> {
         self.kv.replace_end(applied)
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
     }
 }

@@ -7,7 +7,7 @@ use coracle_core::{
     Config, Entry, EntryBatch, EntryKind, Index, LogTime, MemberRole, Membership, NodeId, Progress, Raft, Recovered,
     Role, Status, Term, Time,
 };
-use coracle_storage::{KvOp, KvStore, StateMachine};
+use coracle_storage::{KvOp, KvStore, Rebuildable, StateMachine};
 
 use coracle_tables::comparison::{
     Standing::{Agrees, Differs, Missing, Rebuilds, Undecided},

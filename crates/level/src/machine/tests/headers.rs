@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_storage::{KvBatch, Page, ScanRange, ValueStart, VisitStart};
+use coracle_storage::{Detail, KvBatch, KvRoles, Page, ScanRange, ValueStart, VisitRow, VisitValue};
 
 use super::{
     history::{entry, look_up, run},
@@ -42,22 +42,8 @@ impl KvStore for Loads {
         self.0.get(key).inspect(|value| value.iter().for_each(|value| self.count(value)))
     }
 
-    fn inspect_start(&self, key: &[u8], visit: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        if self.2 {
-            return self.inspect(key, &mut |value| visit(value.map(ValueStart::whole)));
-        }
-        self.0.inspect_start(key, visit)
-    }
-
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         self.0.scan(range, count_max, bytes_max).inspect(|page| page.iter().for_each(|(_, value)| self.count(value)))
-    }
-
-    fn visit_starts(&self, range: &ScanRange, count: usize, bytes: usize, visit: &mut VisitStart<'_>) -> Result<()> {
-        if self.2 {
-            return self.visit(range, count, bytes, &mut |key, value| visit(key, ValueStart::whole(value)));
-        }
-        self.0.visit_starts(range, count, bytes, visit)
     }
 
     fn flush(&self) -> Result<Index> {
@@ -74,6 +60,35 @@ impl KvStore for Loads {
 
     fn replace_end(&self, applied: Index) -> Result<()> {
         self.0.replace_end(applied)
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
+    }
+
+    fn inspect(&self, key: &[u8], detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        if self.2 || detail == Detail::Value {
+            visit(self.get(key)?.as_deref().map(ValueStart::whole));
+            return Ok(());
+        }
+        self.0.inspect(key, detail, visit)
+    }
+
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        if self.2 || detail != Detail::Start {
+            self.scan(range, count_max, bytes_max)?
+                .iter()
+                .for_each(|(key, value)| visit(key, ValueStart::whole(value)));
+            return Ok(());
+        }
+        self.0.visit(range, detail, count_max, bytes_max, visit)
     }
 }
 

@@ -193,12 +193,12 @@ impl Model {
 
     /// Checks that no rows remain below the floor without readers, and none at all once history is disabled.
     fn check_cleanup(&self, machine: &mut LevelMachine) {
-        (0..3).for_each(|_| machine.maintain().unwrap());
+        (0..3).for_each(|_| assert_eq!(machine.maintain().unwrap(), Health::Fine));
         let kept = || self.events.iter().filter(|event| event.revision.0 >= self.floor);
         assert_eq!(rows(machine, history::CHANGE), kept().count());
         assert_eq!(rows(machine, layout::HISTORY), kept().filter(|event| event.previous.is_some()).count());
         update(machine, WriteRequest::History(HistoryCommand::Disable)).unwrap();
-        (0..3).for_each(|_| machine.maintain().unwrap());
+        (0..3).for_each(|_| assert_eq!(machine.maintain().unwrap(), Health::Fine));
         assert_eq!([history::CHANGE, layout::HISTORY, b'b', history::EXTENT].map(|it| rows(machine, it)), [0; 4]);
     }
 }
@@ -264,7 +264,7 @@ proptest! {
                         model.check(&mut other, &read);
                     }
                 },
-                Action::Idle => machine.maintain().unwrap(),
+                Action::Idle => assert_eq!(machine.maintain().unwrap(), Health::Fine),
             }
             model.check(&mut machine, &read);
             // A transaction sees the same result, including at a past revision.

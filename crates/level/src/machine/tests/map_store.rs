@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitStart};
+use coracle_storage::{
+    Detail, KvBatch, KvOp, KvRoles, KvStore, MakeValue, Page, Result, ScanRange, ValueStart, VisitRow, VisitValue,
+};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The rows, and the last batch's log index. The index is `None` while the rows are being replaced.
@@ -76,20 +78,6 @@ impl KvStore for MapStore {
         Ok(self.read().rows.get(key).cloned())
     }
 
-    // These two pass as little as the trait allows, so that tests notice a caller that relies on more.
-    fn inspect_start(&self, key: &[u8], see: &mut dyn FnMut(Option<ValueStart<'_>>)) -> Result<()> {
-        self.inspect(key, &mut |value| see(value.map(ValueStart::of)))
-    }
-
-    fn visit_starts(&self, range: &ScanRange, count: usize, bytes: usize, see: &mut VisitStart<'_>) -> Result<()> {
-        self.visit(range, count, bytes, &mut |key, value| see(key, ValueStart::of(value)))
-    }
-
-    fn inspect(&self, key: &[u8], see: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
-        see(self.read().rows.get(key).map(|value| &value[..]));
-        Ok(())
-    }
-
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         let map = self.read();
         let mut bytes = 0;
@@ -126,7 +114,37 @@ impl KvStore for MapStore {
         Ok(())
     }
 
-    fn never_blocks(&self) -> bool {
+    fn roles(&self) -> KvRoles<'_> {
+        KvRoles::default()
+    }
+
+    fn inspect(&self, key: &[u8], detail: Detail, visit: &mut VisitValue<'_>) -> Result<()> {
+        visit(self.read().rows.get(key).map(|value| least(value, detail)));
+        Ok(())
+    }
+
+    fn visit(
+        &self,
+        range: &ScanRange,
+        detail: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        self.scan(range, count_max, bytes_max)?.iter().for_each(|(key, value)| visit(key, least(value, detail)));
+        Ok(())
+    }
+
+    fn is_quick(&self, _: usize) -> bool {
         true
+    }
+}
+
+/// Passes as little as the trait allows, so that tests notice a caller that relies on more.
+fn least(value: &[u8], detail: Detail) -> ValueStart<'_> {
+    match detail {
+        Detail::Key => ValueStart::whole(&[]),
+        Detail::Start => ValueStart::of(value),
+        Detail::Value => ValueStart::whole(value),
     }
 }

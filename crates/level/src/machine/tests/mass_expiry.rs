@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_storage::{KvBatch, ScanRange, VisitRow};
+use coracle_storage::{BackgroundWrites, Detail, FlushJob, KvBatch, KvRoles, ScanRange, ValueStart, VisitRow};
 use parking_lot::Mutex;
 
 use super::{
@@ -68,13 +68,6 @@ impl KvStore for Observed {
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         self.read(range, count_max, bytes_max, true)
     }
-    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        self.read(range, count_max, bytes_max, false)?.iter().for_each(|(key, value)| visit(key, value));
-        Ok(())
-    }
-    fn is_congested(&self) -> bool {
-        *self.is_congested.lock()
-    }
     fn flush(&self) -> Result<Index> {
         self.store.flush()
     }
@@ -86,6 +79,37 @@ impl KvStore for Observed {
     }
     fn replace_end(&self, applied: Index) -> Result<()> {
         self.store.replace_end(applied)
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.background = Some(self);
+        roles
+    }
+
+    fn visit(
+        &self,
+        range: &ScanRange,
+        _: Detail,
+        count_max: usize,
+        bytes_max: usize,
+        visit: &mut VisitRow<'_>,
+    ) -> Result<()> {
+        self.read(range, count_max, bytes_max, false)?
+            .iter()
+            .for_each(|(key, value)| visit(key, ValueStart::whole(value)));
+        Ok(())
+    }
+}
+
+impl BackgroundWrites for Observed {
+    fn begin_flush(&self) -> Result<FlushJob> {
+        let flushed = self.flush();
+        Ok(Box::new(move || flushed))
+    }
+
+    fn is_congested(&self) -> bool {
+        *self.is_congested.lock()
     }
 }
 
@@ -136,7 +160,7 @@ fn c27_backlog_waits_for_a_congested_store_unless_it_is_growing() {
     *store.is_congested.lock() = true;
     assert!(!machine.is_overdue());
     // The deadline still asks for time entries at the usual interval.
-    assert!(machine.next_deadline().unwrap() <= machine.log_time().unwrap());
+    assert!(machine.next_deadline().unwrap() <= machine.log_time());
     pass(&mut machine, DUE + 100);
     assert_eq!((machine.expiry.keys, machine.is_overdue()), (500, false));
     *store.is_congested.lock() = false;

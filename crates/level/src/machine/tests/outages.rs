@@ -147,7 +147,7 @@ fn c26_ttl_above_ten_years_needs_format_21() {
 #[test]
 fn c27_expiry_is_awaited_by_watches_and_ending_leases() {
     let mut machine = store(FORMAT_MAX, dated(0, 0));
-    let keys = machine.capabilities().get::<dyn ExpiringKeys>().unwrap();
+    let keys = machine.expiring_keys().unwrap();
     let spec = |range| WatchSpec { range, after: None, values: false };
     let _internal = machine.changes().watch(spec(KeyRange::prefix("!redis!e")));
     let _blocked = machine.changes().watch_without_large_deletes(spec(KeyRange::key("queue")));

@@ -18,8 +18,9 @@ use crate::{
         collection::{CollectionHead, ELEMENTS, GUARDS, elements_prefix},
         procedure::{Expected, KeyCount, Notice, Splice, StateReader, fingerprint},
     },
-    machine::command::{decode_updated, encode_update, encode_update_of, encode_user_command, may_grow},
+    machine::command::{decode_updated, encode_update, encode_update_of, encode_user_command, growth},
 };
+use coracle_storage::Growth;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -255,20 +256,20 @@ fn c30_effects_that_shrink_a_collection_do_not_count_as_growing() {
     let pop = || (element("a", 1, 0), Effect::Delete);
     let rewrite = || set("a", head(1));
     let rows = |count: usize, len: usize| (1..=count).map(move |at| set(element("a", 1, at), vec![0; len]));
-    let grows = |writes| may_grow(&encode_update(&effects(writes), None));
+    let grows = |writes| growth(&encode_update(&effects(writes), None)) == Growth::Any;
     assert!(!grows(vec![pop(), rewrite()]) && !grows(vec![pop(), (key("a"), Effect::Release)]));
     assert!(!grows(rows(3, 2000).chain([pop(), rewrite()]).collect()));
     assert!(!grows(vec![(key("a"), Effect::Expire(Expiry::After(SECOND)))]) && !grows(Vec::new()));
     assert!(grows(collection("a", 1, 1)) && grows(vec![pop(), rewrite(), set("b", "1")]));
     assert!(grows(rows(1, 10_000).chain([pop()]).collect()) && grows(rows(10, 1).chain([pop()]).collect()));
-    assert!(!may_grow(&encode_update(&WriteRequest::Signal(key("s")), None)));
+    assert_eq!(growth(&encode_update(&WriteRequest::Signal(key("s")), None)), Growth::None);
 }
 
 #[test]
 fn large_effects_and_garbage_collection_are_not_quick() {
     let mut machine = in_format(9);
     let is_quick = |machine: &LevelMachine, entries: Vec<Entry>| {
-        machine.is_quick_apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)])
+        machine.is_quick(MachineCall::Apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)]))
     };
     let time = || Entry::time(LogTime::from_millis(100));
     let deletes = |key: &str, count| effects((0..count).map(|at| (element(key, 1, at), Effect::Delete)).collect());

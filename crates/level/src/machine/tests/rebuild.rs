@@ -72,10 +72,10 @@ fn c31_backup_that_meets_damage_is_never_complete_and_reports_it() {
     }
     assert!(source.read(1).is_err(), "a retry mistakes the gap for the end");
     assert!(read_backup(&mut &bytes[..], |_| Ok(())).is_err());
-    assert!(machine.check_health().is_err_and(|error| error.is_damage()));
+    assert!(machine.maintain().is_err_and(|error| error.is_damage()));
     assert_eq!(machine.rebuild(), coracle_storage::Rebuild::WithOwnSnapshots);
     machine.set_aside("a test", Index(4)).unwrap();
-    machine.check_health().unwrap();
+    machine.maintain().unwrap();
 }
 
 #[test]

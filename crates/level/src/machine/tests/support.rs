@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
-use coracle_storage::{KvBatch, MakeValue, ScanRange};
+use coracle_storage::{KvBatch, KvRoles, MakeValue, ScanRange};
 use parking_lot::Mutex;
 
 use super::*;
@@ -167,10 +167,6 @@ impl KvStore for Recording {
         Ok(if self.is_durable { flushed } else { Index::ZERO })
     }
 
-    fn is_durable(&self) -> bool {
-        self.is_durable
-    }
-
     fn replace_begin(&self) -> Result<()> {
         self.store.replace_begin()
     }
@@ -183,5 +179,11 @@ impl KvStore for Recording {
         self.store.replace_end(applied)?;
         self.forget();
         Ok(())
+    }
+
+    fn roles(&self) -> KvRoles<'_> {
+        let mut roles = KvRoles::default();
+        roles.is_volatile = !self.is_durable;
+        roles
     }
 }

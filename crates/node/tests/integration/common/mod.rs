@@ -16,8 +16,8 @@ use bytes::Bytes;
 use coracle_core::{GroupId, Index, LogRead};
 use coracle_node::{BootstrapMode, Group, NodeEvent, NodeOptions, Observation, Observer, StartError};
 use coracle_storage::{
-    Durability, Identity, InMemory, KvStore, LogBatch, LogStore, Machine, RecoveredLog, Result, SnapshotStore,
-    StorageError, Store,
+    Closable, DiskMeasurement, Durability, Identity, InMemory, KvStore, LogBatch, LogStore, Machine, RecoveredLog,
+    RemoteStore, RequiredFiles, Result, SnapshotStore, StorageError, Store, StoreRoles, Volume,
 };
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Address;
@@ -75,6 +75,7 @@ impl Disk {
 pub(crate) struct DiskStore {
     pub(crate) memory: MemoryStore,
     pub(crate) disk: Arc<Disk>,
+    pub(crate) has_volume: bool,
 }
 
 impl DiskStore {
@@ -88,7 +89,7 @@ impl DiskStore {
             can_be_closed: AtomicBool::new(false),
             is_taken_over: AtomicBool::new(false),
         };
-        DiskStore { memory: MemoryStore::new(), disk: Arc::new(disk) }
+        DiskStore { memory: MemoryStore::new(), disk: Arc::new(disk), has_volume: false }
     }
 }
 
@@ -103,14 +104,6 @@ impl Store for DiskStore {
 
     fn set_cluster(&self, group: GroupId, cluster: coracle_core::ClusterId) -> Result<()> {
         self.memory.set_cluster(group, cluster)
-    }
-
-    fn can_delete_groups(&self) -> bool {
-        self.memory.can_delete_groups()
-    }
-
-    fn delete_group(&self, group: GroupId) -> Result<()> {
-        self.memory.delete_group(group)
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
@@ -133,14 +126,52 @@ impl Store for DiskStore {
         self.memory.kv(group)
     }
 
-    fn may_answer(&self) -> bool {
-        !self.disk.is_taken_over.load(Ordering::SeqCst)
+    fn roles(&self) -> StoreRoles<'_> {
+        let mut roles = self.memory.roles();
+        roles.volume = self.has_volume.then_some(self);
+        roles.remote = Some(self);
+        roles.closable = Some(self);
+        roles
+    }
+}
+
+impl Volume for DiskStore {
+    fn directory(&self) -> &std::path::Path {
+        env!("CARGO_TARGET_TMPDIR").as_ref()
     }
 
+    fn measure(&self) -> Result<DiskMeasurement> {
+        let mut disk = DiskMeasurement::default();
+        disk.size = 1 << 30;
+        Ok(disk)
+    }
+
+    fn set_reserve(&self, _: u64) {}
+
+    fn required_files(&self) -> Option<RequiredFiles> {
+        None
+    }
+}
+
+impl Closable for DiskStore {
     fn close(&self) {
         if self.disk.can_be_closed.load(Ordering::SeqCst) {
             self.disk.set(Mode::Fails);
         }
+    }
+}
+
+impl RemoteStore for DiskStore {
+    fn may_answer(&self) -> bool {
+        !self.disk.is_taken_over.load(Ordering::SeqCst)
+    }
+
+    fn durability_doubt(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn has_begun_snapshot(&self, _: GroupId) -> Result<bool> {
+        Ok(false)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Hibernation (C17) and leader priorities (C15), with the work that the replica adds to the core's.
 
 use coracle_core::{FORMAT_MAX, GroupId, Time};
-use coracle_storage::LogStore;
+use coracle_storage::{LogStore, internal::DiskRoom};
 
 use super::*;
 use crate::{
@@ -44,7 +44,9 @@ fn c17_local_work_does_not_wake_the_group() {
     for id in NODES {
         let now = cluster.now;
         let peer = cluster.other_than(id);
-        cluster.call(id, |replica| replica.set_disk_room(now, 1 << 30, Index(1)));
+        cluster.call(id, |replica| {
+            replica.record_disk(now, DiskRoom { bytes: 1 << 30, margin: None, above_floor: None }, Index(1))
+        });
         cluster.call(id, Replica::check_state);
         cluster.input(id, Input::Unreachable { peer });
         let query = cluster.query(id, Consistency::Stale);

@@ -9,7 +9,9 @@ use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
     ClusterFormat, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time,
 };
-use coracle_storage::{Applied, Capabilities, ExpiringKeys, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_storage::{
+    Applied, ExpiringKeys, MachineRoles, Result, SnapshotReader, SnapshotSource, StateMachine, Timed,
+};
 use coracle_test_scope::quick_or_full;
 
 use super::{SECOND, small_log};
@@ -66,26 +68,6 @@ impl StateMachine for Timers {
         Ok(())
     }
 
-    fn log_time(&self) -> Option<LogTime> {
-        Some(self.time)
-    }
-
-    fn next_deadline(&self) -> Option<LogTime> {
-        self.running.iter().map(|(at, _)| *at).min()
-    }
-
-    fn is_overdue(&self) -> bool {
-        self.next_deadline().is_some_and(|next| next <= self.time)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.keys.clone().map(|keys| Capabilities::default().with(keys)).unwrap_or_default()
-    }
-
-    fn set_current_time(&mut self, time: Option<LogTime>) {
-        self.current = time;
-    }
-
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         if query == b"remaining" {
             let now = self.current.unwrap_or_default().max(self.time);
@@ -125,6 +107,38 @@ impl StateMachine for Timers {
         self.ended = numbers.collect();
         (self.applied, self.saved) = (index, index);
         Ok(())
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
+    }
+}
+
+impl MachineRoles for Timers {
+    fn timed(&mut self) -> Option<&mut dyn Timed> {
+        Some(self)
+    }
+}
+
+impl Timed for Timers {
+    fn log_time(&self) -> LogTime {
+        self.time
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.running.iter().map(|(at, _)| *at).min()
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.next_deadline().is_some_and(|next| next <= self.time)
+    }
+
+    fn set_current_time(&mut self, time: Option<LogTime>) {
+        self.current = time;
+    }
+
+    fn expiring_keys(&self) -> Option<Arc<dyn ExpiringKeys>> {
+        self.keys.clone()
     }
 }
 

@@ -1,14 +1,8 @@
 //! Rebuilding a damaged state without a restart (C31).
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
-
 use coracle_core::{EntryBatch, FORMAT_MAX};
 use coracle_storage::{
-    Applied, Capabilities, Rebuild, SnapshotReader, SnapshotSource, StateMachine, StorageError,
-    internal::DisposableState,
+    Applied, Health, MachineRoles, Rebuild, Rebuildable, SnapshotReader, SnapshotSource, StateMachine, StorageError,
 };
 
 use super::*;
@@ -25,21 +19,12 @@ const OUTVOTED: &str = "outvoted";
 /// Query that permits giving up the state.
 const PERMITTED: &str = "permitted";
 
-#[derive(Default)]
-struct Permission(AtomicBool);
-
-impl DisposableState for Permission {
-    fn take_permission(&self) -> bool {
-        self.0.swap(false, Relaxed)
-    }
-}
-
 /// List that supports rebuilds, and breaks on request.
 struct Fragile {
     list: List,
     disk: Option<Disk>,
     is_storage_damaged: bool,
-    permission: Arc<Permission>,
+    is_permitted: bool,
 }
 
 impl StateMachine for Fragile {
@@ -52,7 +37,7 @@ impl StateMachine for Fragile {
     fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
         let query = str::from_utf8(query).unwrap();
         self.is_storage_damaged |= query == DAMAGED || query == ROTS;
-        self.permission.0.fetch_or(query == PERMITTED, Relaxed);
+        self.is_permitted |= query == PERMITTED;
         if query == DIVERGES {
             let wrong = [&self.list.query(&[])?[..], &[0xff; 8]].concat();
             self.list.install(self.list.applied().applied, &mut &wrong[..])?;
@@ -74,15 +59,34 @@ impl StateMachine for Fragile {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<(), StorageError> {
         self.list.install(index, snapshot)
     }
-    fn rebuild(&self) -> Rebuild {
-        if self.is_storage_damaged { Rebuild::WithOwnSnapshots } else { Rebuild::WithoutOwnSnapshots }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        Some(self)
     }
+}
+
+impl Fragile {
     fn check_health(&self) -> Result<(), StorageError> {
         if self.is_storage_damaged { Err(StorageError::damaged("the list", DAMAGED)) } else { Ok(()) }
     }
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default().with::<dyn DisposableState>(self.permission.clone())
+}
+
+impl MachineRoles for Fragile {
+    fn rebuildable(&mut self) -> Option<&mut dyn Rebuildable> {
+        Some(self)
     }
+}
+
+impl Rebuildable for Fragile {
+    fn rebuild(&mut self) -> Rebuild {
+        if self.is_storage_damaged { Rebuild::WithOwnSnapshots } else { Rebuild::WithoutOwnSnapshots }
+    }
+
+    fn maintain(&mut self) -> Result<Health, StorageError> {
+        self.check_health()?;
+        Ok(if std::mem::take(&mut self.is_permitted) { Health::MayDiscard } else { Health::Fine })
+    }
+
     fn set_aside(&mut self, _: &str, _: Index) -> Result<(), StorageError> {
         self.disk.iter().for_each(|disk| *disk.lock() = Default::default());
         (self.list, self.is_storage_damaged) = (List::new(self.disk.clone()), false);
@@ -93,7 +97,7 @@ impl StateMachine for Fragile {
 /// Returns a cluster that has applied 50 commands, and its leader.
 fn filled(count: u64, is_durable: bool, configure: fn(&mut ReplicaOptions)) -> (Cluster, NodeId) {
     let open = |disk: Option<Disk>| -> Box<dyn StateMachine> {
-        Box::new(Fragile { list: List::new(disk.clone()), disk, is_storage_damaged: false, permission: Arc::default() })
+        Box::new(Fragile { list: List::new(disk.clone()), disk, is_storage_damaged: false, is_permitted: false })
     };
     let build = Build { configure, open, clock_offset: |_, _| Duration::ZERO, format: FORMAT_MAX };
     let mut cluster = Cluster::with_build(count, is_durable, 61, build);

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use coracle_storage::internal::DiskRoom;
+use coracle_storage::{Growth, internal::DiskRoom};
 
 use super::*;
 use crate::Reply;
@@ -14,7 +14,9 @@ const AMPLE: u64 = 1 << 40;
 fn cluster(format: u32) -> (Cluster, [NodeId; 3]) {
     let mut cluster = Cluster::new(3, true, 1, defaults);
     for id in NODES {
-        cluster.call(id, |replica| replica.set_growth_check(|command| command.len() > 8));
+        cluster.call(id, |replica| {
+            replica.set_growth_check(|command| if command.len() > 8 { Growth::Any } else { Growth::None })
+        });
         NODES.into_iter().filter(|peer| *peer != id).for_each(|peer| cluster.set_peer_format(id, peer, format));
     }
     let leader = cluster.elect();
@@ -70,7 +72,7 @@ fn c30_leader_refuses_growth_only_while_no_majority_has_room() {
 fn c30_rejected_commands_use_no_room() {
     let mut cluster = Cluster::new(1, true, 1, |options| options.raft.uncommitted_bytes_max = 1000);
     let id = cluster.elect();
-    cluster.call(id, |replica| replica.set_growth_check(|_| true));
+    cluster.call(id, |replica| replica.set_growth_check(|_| Growth::Any));
     cluster.set_rooms(&[(id, 60_000)]);
     let requests: Vec<_> = (1..=100).map(RequestId).collect();
     requests.iter().for_each(|&request| cluster.input(id, Input::Propose { request, command: vec![0; 900].into() }));
@@ -158,7 +160,12 @@ fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
 #[test]
 fn c30_small_additions_end_with_the_margin() {
     let (mut cluster, [leader, a, b]) = cluster(15);
-    cluster.call(leader, |replica| replica.set_margin_check(|command| command.len() == 5));
+    let classify = |command: &[u8]| match command.len() {
+        9.. => Growth::Any,
+        5 => Growth::Small,
+        _ => Growth::None,
+    };
+    cluster.call(leader, |replica| replica.set_growth_check(classify));
     for (margin, is_admitted) in [(1 << 20, true), (0, false)] {
         cluster.set_rooms_and_margin(&[(leader, AMPLE), (a, 0), (b, 0)], Some(margin));
         assert_eq!([100, 5, 4].map(|bytes| cluster.write(a, bytes).is_ok()), [false, is_admitted, true]);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use coracle_core::{EntryBatch, FORMAT_MAX};
-use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, StorageError};
+use coracle_storage::{Applied, MachineRoles, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 
 use super::*;
 use crate::testing::{Build, Disk, List};
@@ -56,6 +56,10 @@ impl StateMachine for Old {
     }
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<(), StorageError> {
         self.list().install(index, snapshot).and_then(|()| self.check())
+    }
+
+    fn roles(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
     }
 }
 

@@ -21,7 +21,7 @@ use coracle_core::{
     ClusterFormat::{self, V0_1_3},
     LogTime,
 };
-use coracle_storage::{KvStore, Result, internal::simulator::limit};
+use coracle_storage::{Detail, KvStore, Result, internal::simulator::limit};
 use serde::{Deserialize, Serialize};
 
 use self::{ranges::Pieces, snapshot::Saved};
@@ -165,7 +165,7 @@ impl Table for Hidden {
         let (clears, owed) = kv.get(&[HIDDEN])?.map(|value| decode(&value)).transpose()?.unwrap_or_default();
         let mut survivors = BTreeSet::new();
         for range in clears.iter().flat_map(|clear| &clear.ranges) {
-            layout::visit_rows(kv, range.data(false), SCAN_ROWS, false, |row, start| {
+            layout::visit_rows(kv, range.data(false), SCAN_ROWS, Detail::Start, |row, start| {
                 let (key, (head, _)) = (layout::user_key(row), ValueHead::decode_start(row, start)?);
                 survivors.extend(deleted_at(&clears, key, head).is_none().then(|| Bytes::copy_from_slice(key)));
                 Ok(true)

@@ -181,7 +181,7 @@ impl World {
                 catch_up(&mut self.hiding, &self.log);
                 assert_eq!(self.hiding.state_hash(), hash);
             }
-            Action::Idle => self.hiding.maintain().unwrap(),
+            Action::Idle => assert_eq!(self.hiding.maintain().unwrap(), Health::Fine),
         }
     }
 
@@ -219,7 +219,7 @@ impl World {
             queries.push(encode_query(&Query::GetMany { at, keys: vec![name(pick.index(KEYS.into()) as u8)] }));
             for query in queries {
                 let answers = [&mut *hiding, &mut *eager].map(|machine| {
-                    machine.set_current_time(machine.log_time());
+                    machine.set_current_time(Some(machine.log_time()));
                     machine.query(&query).unwrap()
                 });
                 assert_eq!(answers[0], answers[1], "{query:?}");
@@ -256,7 +256,7 @@ impl World {
         let floor = self.eager.past.history.span().filter(|_| self.has_begun_snapshot).map_or(0, |(floor, _)| floor);
         let is_compared = |row: &[u8]| row[0] != b'h' || u64::from_be_bytes(*row.last_chunk().unwrap()) >= floor;
         let rows = [&mut self.hiding, &mut self.eager].map(|machine| {
-            (0..40).for_each(|_| machine.maintain().unwrap());
+            (0..40).for_each(|_| assert_eq!(machine.maintain().unwrap(), Health::Fine));
             let all = layout::RowScan::new(&*machine.kv, coracle_storage::ScanRange::all()).map(Result::unwrap);
             let rows: Page = all.filter(|(row, _)| b"adehjklnxz".contains(&row[0]) && is_compared(row)).collect();
             // A revision's changes are in a different order.

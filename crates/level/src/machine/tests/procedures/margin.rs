@@ -6,7 +6,7 @@ use crate::{
         collection::PACKED,
         procedure::{Margin, Patch},
     },
-    machine::command::{encode_quota, uses_margin},
+    machine::command::encode_quota,
 };
 
 const MIB: usize = 1 << 20;
@@ -59,17 +59,14 @@ fn c30_transaction_cannot_claim_the_margin() {
 
 #[test]
 fn c30_effects_with_a_margin_use_that_of_the_disk_reserve() {
-    let class = |request| {
-        let command = encode_update(&request, None);
-        (may_grow(&command), uses_margin(&command))
-    };
-    assert!(class(grow("a", 100, Margin::None)).0);
-    assert_eq!([Margin::Half, Margin::Full].map(|margin| class(grow("a", 100, margin))), [(false, true); 2]);
+    let class = |request| growth(&encode_update(&request, None));
+    assert_eq!(class(grow("a", 100, Margin::None)), Growth::Any);
+    assert_eq!([Margin::Half, Margin::Full].map(|margin| class(grow("a", 100, margin))), [Growth::Small; 2]);
     let patched = effects_with(Vec::new(), |effects| {
         effects.patches.push(Patch { key: key("a"), at: 0, bytes: key("b") });
         *effects = effects.clone().within(Margin::Half);
     });
-    assert_eq!(class(patched), (false, true));
+    assert_eq!(class(patched), Growth::Small);
 }
 
 #[test]
@@ -77,8 +74,7 @@ fn c30_growing_edit_counts_like_a_put_of_its_head() {
     let class = |effect, removals, margin| {
         let deletes = (0..removals).map(|number| (element("b", 1, number), Effect::Delete));
         let request = effects_with(deletes.chain([(key("a"), effect)]).collect(), |it| *it = it.clone().within(margin));
-        let command = encode_update(&request, None);
-        (may_grow(&command), uses_margin(&command))
+        growth(&encode_update(&request, None))
     };
     for margin in [Margin::None, Margin::Half, Margin::Full] {
         for (bytes, removals) in [(1, 0), (1, 1), (10_000, 1)] {

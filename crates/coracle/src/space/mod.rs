@@ -1,5 +1,7 @@
 //! Disk space: data size, quota, disk reserve and defragmentation.
 
+pub(crate) mod relief;
+
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -14,12 +16,12 @@ use coracle_level::{
     internal::SizeFeed,
     machine::DataSize,
     store::KvExt,
-    wire::{decode_administered, encode_quota, may_grow, uses_margin},
+    wire::{decode_administered, encode_quota, growth},
 };
-use coracle_node::{DiskReserve, RequestError, StartOptions};
+use coracle_node::{DiskReserve, DiskUsage, RequestError, StartOptions};
 use coracle_storage::{
-    StorageError, Store, files,
-    internal::{DiskMeasurement, DiskPolicy, DiskRoom, DisposableState, STORAGE_FAILED, panics},
+    Growth, StorageError, Store, files,
+    internal::{DiskPolicy, STORAGE_FAILED, panics},
 };
 use coracle_typed::wire::Command;
 use parking_lot::Mutex;
@@ -32,21 +34,6 @@ use crate::{
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
-/// Space on the volume that holds a node's data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct DiskUsage {
-    /// Free space in bytes.
-    pub free_bytes: u64,
-    /// Space that the node keeps free for elections, deletes and compaction; 0 if the reserve is disabled.
-    pub reserve_bytes: u64,
-    /// Free space beyond the reserve and any unflushed data. Unless a majority of the voters has some, writes that add
-    /// data fail with [`Error::LowSpace`].
-    pub room_bytes: u64,
-    /// Size of the key-value data of all groups.
-    state_bytes: u64,
-}
-
 /// The data directory's size before and after [`Node::defragment`]. Both are 0 if the node has no directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -57,35 +44,10 @@ pub struct Defragmented {
     pub after_bytes: u64,
 }
 
-/// The latest measurement of a store and its volume, with its round. All groups share it, because measuring a store
-/// takes time in proportion to their number.
+/// The groups that share a store.
 #[derive(Default)]
 pub(crate) struct Volume {
-    latest: Mutex<Option<(u64, Reading)>>,
     groups: Mutex<BTreeSet<GroupId>>,
-}
-
-#[derive(Clone, Copy)]
-struct Reading {
-    unflushed: u64,
-    reusable: u64,
-    state: u64,
-    disk: files::DiskSpace,
-}
-
-impl Volume {
-    fn read(&self, round: u64, store: &dyn Store) -> Option<Reading> {
-        let mut latest = self.latest.lock();
-        if latest.is_none_or(|(last, _)| last != round) {
-            // Read before the free space: a flush in between then counts twice, instead of not at all.
-            let unflushed = store.unflushed_bytes();
-            let reusable = store.reusable_bytes();
-            // Some network and user-space file systems report no size.
-            let disk = files::disk_space(store.directory()?).ok().filter(|disk| disk.size_bytes > 0)?;
-            *latest = Some((round, Reading { unflushed, reusable, state: store.state_bytes(), disk }));
-        }
-        latest.map(|(_, reading)| reading)
-    }
 }
 
 /// Access to a node's disk. It does not keep the store open.
@@ -96,13 +58,6 @@ pub(crate) struct Space {
     group: GroupId,
     /// `None` for a custom state machine.
     size: Option<SizeFeed>,
-    /// Whether the state is only in memory, so that compacting the log needs space for a snapshot.
-    needs_snapshot: bool,
-    /// Whether the state can be given up for a snapshot (C35).
-    can_give_up: bool,
-    /// The configured reserve, or `None` for the default.
-    reserve_bytes: Option<u64>,
-    latest: Mutex<Option<DiskUsage>>,
     defragmenting: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -124,58 +79,25 @@ impl Space {
             directory: store.directory().map(Path::to_owned),
             group,
             size: machine.size.clone(),
-            needs_snapshot: !machine.machine.is_durable(),
-            can_give_up: machine.machine.receiver().is_some()
-                && machine.machine.capabilities().get::<dyn DisposableState>().is_some(),
-            reserve_bytes,
-            latest: Mutex::default(),
             defragmenting: Arc::default(),
         });
-        let is_typed = matches!(machine.changes, MachineChanges::Typed(_));
-        if (space.size.is_some() || is_typed) && space.directory.is_some() {
+        let classify = match machine.changes {
+            MachineChanges::KeyValue(_) => growth,
+            MachineChanges::Typed(_) => typed_growth,
+            MachineChanges::Custom => return space,
+        };
+        if let Some(volume) = store.roles().volume {
             // A store derives the default itself, because it follows the volume's size.
             if let Some(bytes) = reserve_bytes {
-                store.set_reserve(bytes);
+                volume.set_reserve(bytes);
             }
-            let space = space.clone();
-            let measure = move |round, snapshot_estimate| space.measure(round, snapshot_estimate);
-            start.disk_reserve = Some(match is_typed {
-                true => DiskReserve::with_margin(measure, is_typed_command, is_session_command),
-                false => DiskReserve::with_margin(measure, may_grow, uses_margin),
-            });
+            start.disk_reserve = Some(DiskReserve::new(reserve_bytes, classify));
         }
         space
     }
 
-    pub(crate) fn usage(&self) -> Option<DiskUsage> {
-        *self.latest.lock()
-    }
-
     fn data_size(&self) -> Option<DataSize> {
         self.size.as_ref()?.get()
-    }
-
-    /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
-    fn measure(&self, round: u64, snapshot_estimate: u64) -> Option<DiskRoom> {
-        let store = self.store.upgrade()?;
-        let Reading { unflushed, reusable, state: state_bytes, disk } = self.volume.read(round, &*store)?;
-        let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(snapshot_estimate, |size| size.bytes);
-        let free_bytes = disk.free_bytes;
-        let reserve_bytes = self.reserve_bytes.unwrap_or(files::default_reserve(disk.size_bytes));
-        let measured = DiskMeasurement { free: free_bytes, unflushed, snapshot, reusable };
-        let room = DiskPolicy { reserve_bytes }.room(measured, self.can_give_up);
-        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes: room.bytes, state_bytes };
-        let last = self.latest.lock().replace(usage);
-        match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
-            (false, true) => tracing::warn!(
-                free_bytes,
-                reserve_bytes,
-                "reached the disk reserve; writes that add data will be rejected unless a majority has room"
-            ),
-            (true, false) => tracing::info!(free_bytes, reserve_bytes, "free disk space is above the reserve again"),
-            _ => {}
-        }
-        (reserve_bytes > 0).then_some(room)
     }
 
     fn directory_bytes(&self) -> u64 {
@@ -200,19 +122,12 @@ impl Space {
     }
 }
 
-/// Returns whether an entry calls the application. Nothing tells which of its commands would shrink the state.
-fn is_typed_command(entry: &[u8]) -> bool {
-    matches!(Command::decode(entry), Some(Command::Apply { .. }))
-}
-
-fn is_session_command(entry: &[u8]) -> bool {
-    matches!(Command::decode(entry), Some(Command::Open(_) | Command::Touch(_)))
-}
-
-impl DiskUsage {
-    /// Returns whether the node is down to its reserve.
-    pub fn is_low(&self) -> bool {
-        self.reserve_bytes > 0 && self.room_bytes == 0
+/// Nothing tells which of an application's commands would shrink its state.
+fn typed_growth(entry: &[u8]) -> Growth {
+    match Command::decode(entry) {
+        Some(Command::Apply { .. }) => Growth::Any,
+        Some(Command::Open(_) | Command::Touch(_)) => Growth::Small,
+        _ => Growth::None,
     }
 }
 
@@ -232,15 +147,15 @@ impl Node {
     /// store or a typed state machine's log in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
         let groups = [self, self.key_value_node()];
-        groups.into_iter().filter_map(|group| group.parts.space.usage()).min_by_key(|usage| usage.room_bytes)
+        groups.into_iter().filter_map(|group| group.group().disk_usage()).min_by_key(|usage| usage.room_bytes)
     }
 
     /// Estimates the space that would be left after this node had replaced damaged data with a peer's snapshot. The
     /// result is negative if the snapshot would not fit. Returns `None` without data on disk, or without another voter.
     pub fn repair_room(&self) -> Option<i64> {
-        let space = &self.key_value_node().parts.space;
+        let store = self.key_value_node();
         let DiskUsage { free_bytes, reserve_bytes, state_bytes, .. } =
-            space.usage().filter(|it| space.size.is_some() && it.state_bytes > 0)?;
+            store.group().disk_usage().filter(|it| store.parts.space.size.is_some() && it.state_bytes > 0)?;
         let status = self.group().raft_status();
         let others = status.membership.voters().filter(|id| *id != status.id).count();
         let may_give_up =
@@ -337,28 +252,4 @@ impl Node {
 
 async fn blocking(work: impl FnOnce() -> Result<u64> + Send + 'static) -> Result<u64> {
     tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Closed))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn c30_groups_share_one_measurement_per_round() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = crate::open_store(&format!("file:{}", dir.path().display()).parse().unwrap()).unwrap();
-        let volume = Volume::default();
-        let kv = store.kv(GroupId(1)).unwrap();
-        let unflushed = |round| volume.read(round, &*store).unwrap().unflushed;
-        let before = unflushed(0);
-        kv.write(vec![coracle_storage::KvOp::Put("a".into(), "b".into())], coracle_core::Index(1)).unwrap();
-        assert_eq!(unflushed(0), before);
-        assert!(unflushed(1) > before);
-    }
-
-    #[test]
-    fn default_reserve_scales_with_the_volume() {
-        let reserves = [48, 96, 600, 10_240, 1 << 20].map(|mib: u64| files::default_reserve(mib << 20) >> 20);
-        assert_eq!(reserves, [16, 32, 32, 512, 1024]);
-    }
 }
