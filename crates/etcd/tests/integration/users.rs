@@ -87,22 +87,14 @@ async fn read_with_old_token(etcd: &Etcd) -> String {
 }
 
 #[tokio::test]
-async fn old_tokens_and_their_secret_last_until_all_members_are_upgraded() {
-    let cluster = TestCluster::start(2).await;
+async fn old_tokens_are_rejected_and_their_secret_is_deleted() {
+    let cluster = TestCluster::start(1).await;
     set_user(&cluster, "root", UserRole::Admin, OLD_HASH).await;
     let db = cluster.node(0).db();
     db.put("!etcd!secret", "secret").await.unwrap();
-    // Like a member of version 0.1.2, the node without a server publishes no token key.
-    let upgraded = Etcd::serve(&cluster.node(0)).await;
-    assert_eq!(read_with_old_token(&upgraded).await, "200");
-
-    let _last = Etcd::serve(&cluster.node(1)).await;
+    let etcd = Etcd::serve(&cluster.node(0)).await;
     cluster.wait_until("the secret to be deleted", async || db.get("!etcd!secret").await.unwrap().is_none()).await;
     // A writer who has kept the secret cannot revive a token.
-    cluster
-        .wait_until("the token to be rejected", async || {
-            db.put("!etcd!secret", "secret").await.unwrap();
-            read_with_old_token(&upgraded).await == "401" && db.get("!etcd!secret").await.unwrap().is_some()
-        })
-        .await;
+    db.put("!etcd!secret", "secret").await.unwrap();
+    assert_eq!(read_with_old_token(&etcd).await, "401");
 }

@@ -80,22 +80,6 @@ impl LocalNode {
         join_all(others.map(|member| self.learn_from(member.id))).await;
         *last_round = Some(started);
     }
-
-    /// Returns whether a member is running version 0.1.2. Only its own answer proves that.
-    pub(crate) async fn has_old_member(&self) -> bool {
-        let members =
-            self.node.group().raft_status().membership.nodes.iter().map(|member| member.id).collect::<Vec<_>>();
-        let described = join_all(members.into_iter().map(|member| self.describe_member(member))).await;
-        // A member that serves no clients answers with an empty description.
-        described.into_iter().flatten().any(|member| member.appointed.is_none() && member.applied_index > 0)
-    }
-
-    /// Returns whether every member has published a key, which version 0.1.2 does not.
-    pub(crate) fn all_members_sign_tokens(&self) -> bool {
-        let status = self.node.group().raft_status();
-        let notes = self.monitor.notes.borrow();
-        status.membership.nodes.iter().all(|member| notes.token_keys.iter().any(|key| key.member == member.id.0))
-    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@
 mod audit;
 mod caller;
 mod claims;
-pub(crate) mod compat;
 mod passwords;
 pub(crate) mod recovery;
 mod removal;
@@ -14,7 +13,7 @@ pub(crate) mod secret;
 mod store;
 #[cfg(test)]
 mod tests;
-mod ticket;
+pub(crate) mod ticket;
 
 use std::{io, path::Path, sync::Arc, time::Duration};
 

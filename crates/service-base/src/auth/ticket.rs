@@ -20,11 +20,12 @@ use coracle::{
     },
 };
 use prost::Message;
+use tokio::time::sleep;
 
 use super::{
     AccessControl, Caller, REFRESH_TIMEOUT,
     caller::{Login, Proof},
-    compat, denied,
+    denied,
     secret::random,
 };
 use crate::{admin::LocalNode, listener::Peer};
@@ -100,6 +101,24 @@ fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
+/// Deletes the secret that version 0.1.2 stored for its tokens. It expires by itself, unless a client has made it
+/// permanent.
+pub(crate) async fn delete_secret(local: Arc<LocalNode>) {
+    const KEY: &str = "!etcd!secret";
+    const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+    let db = local.node.db();
+    let delete = async || -> Result<()> {
+        if db.get(KEY).await?.is_some() {
+            db.del(KEY).await?;
+            tracing::info!("deleted {KEY}, which etcd tokens no longer need");
+        }
+        Ok(())
+    };
+    while delete().await.is_err() {
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
 /// Issues a node's tickets, and verifies tickets from any member.
 pub(crate) struct Tickets {
     pub(crate) access: AccessControl,
@@ -115,29 +134,16 @@ impl Tickets {
         let Login::User { name, id, proof: Proof::Password(hash) | Proof::Token(hash) } = caller.login() else {
             return Ok(None);
         };
-        if !self.local.all_members_sign_tokens()
-            && self.local.has_old_member().await
-            && let Some(token) = compat::encrypt(&self.local, hash, name, password).await
-        {
-            return Ok(Some(token));
-        }
         Ok(Some(self.key.sign(name, *id, hash, SystemTime::now()).to_text()))
     }
 
     /// Like [`AccessControl::log_in`], with a ticket or a user's own token.
     pub(crate) async fn log_in(&self, peer: &Peer, token: Option<&str>) -> Result<Caller> {
         let access = &self.access;
-        let Some(text) = token.filter(|token| token.starts_with(PREFIX) || token.starts_with(compat::PREFIX)) else {
+        let Some(text) = token.filter(|token| token.starts_with(PREFIX)) else {
             return access.log_in(peer, token.map(|token| Credentials::Token(token.to_owned())).as_ref()).await;
         };
         access.admit(peer).await?;
-        if let Some(sealed) = text.strip_prefix(compat::PREFIX)
-            && let Some(credentials) = compat::decrypt(access, sealed).await?
-            // A member that was downgraded has left its key behind.
-            && (!self.local.all_members_sign_tokens() || self.local.has_old_member().await)
-        {
-            return access.log_in(peer, Some(&credentials)).await;
-        }
         let ticket = Ticket::parse(text, SystemTime::now());
         if let Some(ticket) = &ticket
             && let Some(login) = self.verify(ticket).await

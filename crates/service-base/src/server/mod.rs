@@ -401,7 +401,7 @@ impl Listeners {
                 );
             }
             if port.limits.serves_etcd {
-                feed.spawn(auth::compat::delete_secret(Arc::clone(&local)));
+                feed.spawn(auth::ticket::delete_secret(Arc::clone(&local)));
             }
             OtherGroups::of(node.group()).iter().for_each(OtherGroups::mark_own_as_served);
             ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key, typed).await));

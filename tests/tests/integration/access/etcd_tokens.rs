@@ -5,7 +5,6 @@ use std::fs;
 use coracle_tests::{
     cluster::Cluster,
     node::Node,
-    release::V0_1_2,
     wait::{eventually, wait_until},
 };
 use serde_json::json;
@@ -79,25 +78,4 @@ fn token_does_not_depend_on_the_length_of_the_password() {
     run_as(&cluster, &ada, &["user", "add", "web", "--role", "read", "--password-file", &path]).expect(0);
     let token = authenticate(&cluster.nodes[0], "web", &password);
     assert!(token.len() < password.len() && accepts(&cluster.nodes[0], &token), "{token}");
-}
-
-#[test]
-fn c26_tokens_work_on_every_node_during_an_upgrade_from_0_1_2() {
-    let Some(previous) = V0_1_2.binary() else { return };
-    let mut cluster = Cluster::configured(3, &ALL_PORTS, |nodes| nodes[2].program = Some(previous.clone()));
-    let password = fs::read_to_string(add_admin(&cluster, &[])).unwrap();
-    let mut token = String::new();
-    for issuer in &cluster.nodes {
-        token = authenticate(issuer, "ada", &password);
-        assert!(cluster.nodes.iter().all(|node| accepts(node, &token)), "{token}");
-    }
-    let last = &mut cluster.nodes[2];
-    last.kill();
-    last.wait();
-    last.program = None;
-    last.start();
-    last.expect_ready();
-    wait_until("the old token is rejected", || !accepts(&cluster.nodes[0], &token));
-    let token = authenticate(&cluster.nodes[0], "ada", &password);
-    assert!(token.starts_with("signed.") && cluster.nodes.iter().all(|node| accepts(node, &token)), "{token}");
 }
