@@ -32,7 +32,6 @@ type RequestKey = (NodeId, u64, u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
     Application,
-    /// Versions up to 0.1.1 do not know this recipient.
     Node,
 }
 

@@ -19,7 +19,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The request could not be forwarded: there is no leader, or the leader runs version 0.1.1 or older.
+    /// The request could not be forwarded: there is no leader.
     #[error("{}", describe_not_leader(*leader))]
     NotLeader {
         /// The leader, if known.

@@ -195,9 +195,10 @@ async fn calls_without_a_leader_fail_in_bounded_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_of_a_released_version_is_named_in_the_error() {
+async fn leader_that_takes_no_forwarded_calls_is_named_in_the_error() {
     let (network, stores) = (MemoryNetwork::new(), stores(2));
-    let (transport, machine) = (Arc::new(Meddling::OlderPeers.on(&network)), Box::new(InMemory::new(Count::default())));
+    let (transport, machine) =
+        (Arc::new(Meddling::UnreadyPeers.on(&network)), Box::new(InMemory::new(Count::default())));
     let first = Group::start(options(1, 2), stores[0].clone(), transport, machine);
     let (first, second) = tokio::try_join!(first, start(&network, &stores[1], options(2, 2))).unwrap();
     let leader = second.transfer(Some(second.id())).await.ok();
@@ -211,8 +212,8 @@ async fn leader_of_a_released_version_is_named_in_the_error() {
 enum Meddling {
     /// Reaches the second node at [`ALIAS`] too, and loses the responses to all questions with content there.
     LosesResponses,
-    /// Answers forwarded calls as version 0.1.1 does.
-    OlderPeers,
+    /// Answers forwarded calls as a node does that is still starting.
+    UnreadyPeers,
 }
 
 impl Meddling {
@@ -227,7 +228,7 @@ struct MeddlingTransport(MemoryTransport, Meddling);
 impl Transport for MeddlingTransport {
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
         match self.1 {
-            Meddling::OlderPeers if question.first() == Some(&0xa6) => Ok(Bytes::new()),
+            Meddling::UnreadyPeers if question.first() == Some(&0xa6) => Ok(Bytes::new()),
             Meddling::LosesResponses if *address == Address::memory(ALIAS) => {
                 let response = self.0.ask(&Address::memory(2), question.clone()).await;
                 let lost = TransportError::Unanswered { address: address.to_string(), reason: "lost".to_owned() };

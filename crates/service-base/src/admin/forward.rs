@@ -1,17 +1,13 @@
 //! Requests between two members' services: member lists, measurements, notes, throttling and Redis addresses.
-//!
-//! The node forwards membership changes and transfers by itself. Version 0.1.1 forwards them here instead, so they are
-//! still answered, and still sent to a 0.1.1 leader.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle::{
     MemberRequestError, Node,
-    client::{ClusterError, Refusal, RefusalKind, pb, status},
+    client::{ClusterError, Refusal, pb, status},
     core::NodeId,
     level::Error,
-    transport::{Address, AddressError},
 };
 use coracle_listener::{Appointment, LeaderStatus};
 use parking_lot::Mutex;
@@ -29,17 +25,12 @@ use super::{
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a member to describe itself. Sentinel clients wait for the slowest member.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Timeout for a cluster change. The leader may wait for other nodes.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Number of notes from other members' Redis ports that may wait for this node's executor.
 const REDIS_NOTES_MAX: usize = 64;
 
-// Request tags. The gRPC API's message follows the tag byte.
+// Request tags. The gRPC API's message follows the tag byte. Tags 2 to 4 are retired.
 pub(super) const MEMBERS: u8 = 1;
-pub(super) const JOIN: u8 = 2;
-pub(super) const LEAVE: u8 = 3;
-pub(super) const TRANSFER: u8 = 4;
 const MEASURE: u8 = 5;
 const DESCRIBE: u8 = 6;
 const INSPECT: u8 = 7;
@@ -65,7 +56,7 @@ pub(crate) struct Description {
     pub(crate) has_leader: bool,
     #[prost(uint64, tag = "4")]
     pub(crate) applied_index: u64,
-    /// Version 0.1.2 sends none.
+    /// Absent if the member serves no clients.
     #[prost(message, optional, tag = "5")]
     pub(crate) appointed: Option<AppointmentMessage>,
     /// Whether its disk is full, or its state or user table is incomplete.
@@ -135,26 +126,11 @@ impl LocalNode {
     ) -> Option<OperatorResult<A>> {
         let leader = self.node.status().leader.filter(|leader| *leader != self.node.id())?;
         let request = [&[kind][..], &request.encode_to_vec()].concat();
-        let time_max = if matches!(kind, MEMBERS | NOTES) { READ_TIMEOUT } else { CHANGE_TIMEOUT };
-        match self.ask(leader, request, time_max).await {
+        match self.ask(leader, request, READ_TIMEOUT).await {
             Ok(answer) => Some(decode_answer(&answer)),
             Err(MemberRequestError::Unsupported { .. }) => None,
             Err(error) => Some(Err(Error::Unknown(error.to_string()).into())),
         }
-    }
-
-    /// Returns `result`, unless the node could not forward the request. The leader's service may still accept it then.
-    pub(super) async fn or_ask_older_leader<A: Message + Default, T>(
-        &self,
-        result: OperatorResult<T>,
-        kind: u8,
-        request: &impl Message,
-        convert: impl FnOnce(A) -> T,
-    ) -> OperatorResult<T> {
-        if !matches!(result, Err(ClusterError::Call(Error::NotLeader { .. }))) {
-            return result;
-        }
-        self.ask_leader(kind, request).await.map_or(result, |answer| answer.map(convert))
     }
 
     /// Fetches another member's measurements. Returns `None` on a timeout, or if its version does not support them. The
@@ -275,23 +251,6 @@ impl LocalNode {
                 Vec::new()
             }
             NOTES => self.answer_notes(decode(message)?).encode_to_vec(),
-            JOIN => {
-                let pb::JoinRequest { address, learner } = decode(message)?;
-                let refused = |error: AddressError| Refusal::new(RefusalKind::Refused, error.to_string());
-                let address: Address = address.parse().map_err(refused)?;
-                let id = self.add_member(&address, learner).await?;
-                pb::JoinResponse { node_id: id.0 }.encode_to_vec()
-            }
-            LEAVE => {
-                let pb::LeaveRequest { node_id } = decode(message)?;
-                self.remove_member(NodeId(node_id)).await?;
-                pb::LeaveResponse {}.encode_to_vec()
-            }
-            TRANSFER => {
-                let pb::TransferRequest { node_id } = decode(message)?;
-                let leader = self.hand_over(node_id.map(NodeId)).await?;
-                pb::TransferResponse { leader_id: leader.0 }.encode_to_vec()
-            }
             _ => return Err(invalid_request()),
         })
     }
@@ -335,6 +294,8 @@ fn decode_answer<A: Message + Default>(answer: &[u8]) -> OperatorResult<A> {
 
 #[cfg(test)]
 mod tests {
+    use coracle::client::RefusalKind;
+
     use super::*;
 
     #[test]

@@ -180,22 +180,17 @@ impl NodeControl for LocalNode {
     }
 
     async fn join(&self, address: Address, learner: bool) -> OperatorResult<NodeId> {
-        let request = pb::JoinRequest { address: address.to_string(), learner };
-        let joined = self.add_member(&address, learner).await;
-        self.or_ask_older_leader(joined, forward::JOIN, &request, |it: pb::JoinResponse| NodeId(it.node_id)).await
+        self.check_leader_known()?;
+        let role = if learner { JoinRole::Learner } else { JoinRole::Voter };
+        self.node.join(&address, role).await.map_err(|error| self.not_changed(error))
     }
 
     async fn leave(&self, id: NodeId) -> OperatorResult<()> {
-        let left = self.remove_member(id).await;
-        let request = pb::LeaveRequest { node_id: id.0 };
-        self.or_ask_older_leader(left, forward::LEAVE, &request, |_: pb::LeaveResponse| ()).await
+        self.remove_member(id).await
     }
 
     async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId> {
-        let leader = self.hand_over(to).await;
-        let request = pb::TransferRequest { node_id: to.map(|to| to.0) };
-        let convert = |it: pb::TransferResponse| NodeId(it.leader_id);
-        self.or_ask_older_leader(leader, forward::TRANSFER, &request, convert).await
+        self.hand_over(to).await
     }
 
     async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error> {
@@ -306,12 +301,6 @@ impl LocalNode {
             members: wire_members(&status),
             called_off: status.called_off.iter().map(aborted_to_wire).collect(),
         }
-    }
-
-    async fn add_member(&self, address: &Address, learner: bool) -> OperatorResult<NodeId> {
-        self.check_leader_known()?;
-        let role = if learner { JoinRole::Learner } else { JoinRole::Voter };
-        self.node.join(address, role).await.map_err(|error| self.not_changed(error))
     }
 
     async fn remove_member(&self, id: NodeId) -> OperatorResult<()> {
