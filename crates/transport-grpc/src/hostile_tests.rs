@@ -77,6 +77,14 @@ fn hello(node: u64) -> Hello {
     Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: node, groups: vec![group] }
 }
 
+/// The feature bits that a session adds to a hello.
+const SEPARATE: u64 = 1 << 32;
+const ACCEPTS_URGENT: u64 = 1 << 36;
+
+fn hello_with(features: u64) -> pb::Envelope {
+    greeting(Greeting::Hello(Hello { features, ..hello(1) }.into()))
+}
+
 fn frame(from: u64, to: u64, term: u64) -> Frame {
     let body = Body::HeartbeatResponse { round: 1, promise: 0 };
     Frame { group: GroupId(1), message: Message { from: NodeId(from), to: NodeId(to), term: Term(term), body } }
@@ -143,7 +151,7 @@ impl Client {
     async fn introduced(node: &Node) -> Client {
         let mut client = Client::connect(node).await;
         client.send(greeting(Greeting::Hello(hello(2).into()))).await;
-        assert_eq!(client.receive().await, greeting(Greeting::Hello(hello(1).into())));
+        assert_eq!(client.receive().await, hello_with(SEPARATE | ACCEPTS_URGENT));
         client.send(greeting(Greeting::Welcome)).await;
         client
     }
@@ -226,13 +234,12 @@ async fn c20_faults_close_the_stream_and_are_counted() {
 }
 
 #[tokio::test]
-async fn frames_for_an_absent_node_are_dropped_and_answered_once() {
+async fn frames_for_an_absent_node_are_dropped() {
     let node = Node::start(GrpcOptions::default()).await;
-    let mut client = Client::introduced(&node).await;
+    let client = Client::introduced(&node).await;
     let good = frame(2, 1, 5);
     let misdirected = frame(2, 7, 5);
     client.send(frames(&[good.clone(), misdirected.clone(), misdirected, good.clone()])).await;
-    assert_eq!(client.receive().await, greeting(Greeting::Hello(hello(1).into())));
     let Client { sender, mut answers, dialed: _dialed } = client;
     drop(sender);
     assert!(answers.message().await.unwrap().is_none(), "there is only one hello");
@@ -245,7 +252,7 @@ async fn a_further_hello_is_answered_with_a_hello() {
     let node = Node::start(GrpcOptions::default()).await;
     let mut client = Client::introduced(&node).await;
     client.send(greeting(Greeting::Hello(hello(3).into()))).await;
-    assert_eq!(client.receive().await, greeting(Greeting::Hello(hello(1).into())));
+    assert_eq!(client.receive().await, hello_with(SEPARATE));
     client.send(frames(&[frame(3, 1, 1)])).await;
     until("a frame of the new node arrives", || node.received() == [frame(3, 1, 1)]).await;
 }

@@ -14,8 +14,8 @@ pub struct GrpcOptions {
     pub queue_frames_max: usize,
     /// Maximum bytes batched into one message. A larger frame is sent on its own.
     pub batch_bytes_max: usize,
-    /// Maximum hello size in bytes, at about 50 bytes for each of up to 512 groups; earlier versions list all their
-    /// groups. This bounds the memory that an unadmitted process can use.
+    /// Maximum hello size in bytes, at about 50 bytes for each of up to 512 groups. This bounds
+    /// the memory that an unadmitted process can use.
     pub hello_bytes_max: usize,
     /// Maximum question or answer size in bytes.
     pub question_bytes_max: usize,

@@ -138,7 +138,3 @@ impl<S: Streams> Adapter for StreamAdapter<S> {
         self.questions.ask(address, question, dial).await
     }
 }
-
-#[cfg(test)]
-#[path = "legacy_tests.rs"]
-mod tests;

@@ -166,7 +166,7 @@ fn introduction_and(frames: &[Frame]) -> Vec<u8> {
 /// Returns node 1's answer to the handshake.
 fn expected_answer() -> Vec<u8> {
     let mut out = preamble(Purpose::Frames).to_vec();
-    put_greeting(&mut out, &Greeting::Hello(hello(1).into()), MAX).unwrap();
+    put_greeting(&mut out, &Greeting::Hello(Hello { features: 1 << 32, ..hello(1) }.into()), MAX).unwrap();
     out
 }
 
@@ -253,7 +253,7 @@ async fn c20_faults_close_the_connection_and_are_counted() {
 }
 
 #[tokio::test]
-async fn frames_for_an_absent_node_are_dropped_and_answered_once() {
+async fn frames_for_an_absent_node_are_dropped() {
     let good = frame(2, 1, 5);
     let misdirected = frame(2, 7, 5);
     let frames = [good.clone(), misdirected.clone(), misdirected, good.clone()];
@@ -261,8 +261,7 @@ async fn frames_for_an_absent_node_are_dropped_and_answered_once() {
     let (answer, faults, received) = client.sends(&introduction_and(&frames)).await;
     assert_eq!((faults.of(Fault::Receiver), faults.total()), (2, 2));
     assert_eq!(received, [good.clone(), good], "the connection stays open");
-    let hello_len = expected_answer().len() - preamble(Purpose::Frames).len();
-    assert_eq!(answer.len() - expected_answer().len(), hello_len, "one more hello lists the hosted groups");
+    assert_eq!(answer, expected_answer());
 }
 
 #[tokio::test]

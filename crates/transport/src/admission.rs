@@ -276,11 +276,6 @@ impl Inbound {
         }
         Ok(check_term_and_message(&mut sender.term, message)?)
     }
-
-    /// Returns the groups in the latest hello.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.senders.keys().map(|(group, _)| *group)
-    }
 }
 
 #[cfg(test)]
@@ -421,7 +416,6 @@ mod tests {
     fn c26_a_process_without_support_for_the_groups_format_is_refused() {
         let ours: Arc<dyn Host> = Arc::new(SecondFormatHost(host(&[(1, 1)])));
         let mut theirs = hello(&[(1, 2)]);
-        // Version 0.1.0 sends 0.
         for features in [0, 1] {
             theirs.features = features;
             let refusal = Inbound::admit(ours.clone(), &theirs).map(drop).unwrap_err();
@@ -475,7 +469,7 @@ mod tests {
         let refusal = Inbound::admit(ours.clone(), &copy).map(drop).unwrap_err();
         assert_eq!(refusal, Refusal::Copied { node: NodeId(2) });
         let counts: Vec<usize> = seen().iter().map(Vec::len).collect();
-        assert_eq!(counts, [0], "version 0.1.0 announces no addresses");
+        assert_eq!(counts, [0], "a hello alone has no addresses");
     }
 
     #[test]

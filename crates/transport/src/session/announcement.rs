@@ -1,7 +1,7 @@
 //! Hellos that list only some groups, so that starting or stopping a group costs the same however many there are.
 //!
 //! [`Greeting`] cannot gain variants, because adapters match on it. A hello therefore states its [`Topic`] in feature
-//! bits, which earlier versions neither set nor read.
+//! bits.
 
 use coracle_core::GroupId;
 
@@ -11,15 +11,13 @@ use crate::{GroupHello, Hello, Host, Introduction, hello::HOST_BITS};
 /// Maximum number of groups per announcement.
 pub(super) const GROUPS_MAX: usize = 512;
 
-/// Feature bit set by a process that announces groups separately. The two bits above it hold the topic.
+/// Feature bit without which versions up to 0.1.4 ignore the topic, which is in the two bits above it.
 const SEPARATE: u64 = 1 << 32;
 const TOPIC_SHIFT: u32 = 33;
 
 /// The meaning of the groups in a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// All the groups that an older version hosts, or may receive frames from. They replace the previous list.
-    All,
     /// From the dialling side, a request to admit these groups as well. From the accepting side, the answer: its own
     /// replicas for the groups that it has admitted.
     Admission,
@@ -32,7 +30,6 @@ pub(super) enum Topic {
 impl Topic {
     pub(super) fn of(hello: &Hello) -> Topic {
         match (hello.features >> TOPIC_SHIFT) & 3 {
-            _ if hello.features & SEPARATE == 0 => Topic::All,
             0 => Topic::Admission,
             1 => Topic::Refusals,
             _ => Topic::Changes,
@@ -42,7 +39,6 @@ impl Topic {
     /// Returns the greeting for a hello about this topic.
     pub(super) fn greeting(self, host: &dyn Host, mut hello: Hello) -> Greeting {
         let bits = match self {
-            Topic::All => 0,
             Topic::Admission => SEPARATE,
             Topic::Refusals => SEPARATE | (1 << TOPIC_SHIFT),
             Topic::Changes => SEPARATE | (2 << TOPIC_SHIFT),
@@ -110,7 +106,7 @@ mod tests {
     #[test]
     fn every_topic_keeps_the_hosts_features() {
         let expected = Features { format_max: 16, format_hold: Some(15), has_carrier: true };
-        for topic in [Topic::All, Topic::Admission, Topic::Refusals, Topic::Changes] {
+        for topic in [Topic::Admission, Topic::Refusals, Topic::Changes] {
             let Greeting::Hello(sent) = topic.greeting(&Current, Current.hello()) else { panic!("expected a hello") };
             assert_eq!((Topic::of(&sent.hello), Features::from(&sent.hello)), (topic, expected));
         }

@@ -1,8 +1,7 @@
 //! Inbound sessions, which deliver frames and carry only greetings back.
 
-use std::{collections::HashSet, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
-use coracle_core::GroupId;
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{sleep, timeout},
@@ -10,14 +9,14 @@ use tokio::{
 
 use super::{
     Connection, Greeting, Received, SessionError,
-    announcement::{Topic, sorted},
+    announcement::Topic,
     idle::IdleTimer,
     line::{self, Line},
     refuse,
     senders::{Answer, Senders},
     shared::Shared,
 };
-use crate::{Frame, FrameError, Host, Inbound, Introduction, Refusal, admission::next_connection, links::Closing};
+use crate::{Frame, Host, Introduction, admission::next_connection, links::Closing};
 
 /// Serves inbound connections. Passed to [`Adapter::serve`](super::Adapter::serve).
 #[derive(Clone)]
@@ -110,14 +109,14 @@ impl Server {
         let Greeting::Hello(theirs) = connection.read_greeting().await? else {
             return Err(SessionError::Malformed("the first greeting is not a hello".to_owned()));
         };
-        let (remote, ours) = match Remote::admit(&host, &theirs) {
+        let (senders, ours) = match Senders::admit(host.clone(), &theirs) {
             Ok(admitted) => admitted,
             Err(refusal) => return Err(refuse(&mut connection, refusal).await),
         };
         let number = next_connection();
         let line = Line::of(&theirs.hello);
-        let is_offered = self.shared.urgent.is_some() && matches!(remote, Remote::Current(_));
-        connection.add_greeting(if is_offered { line::offer_urgent(ours) } else { ours })?;
+        let ours = Topic::Admission.greeting(host.as_ref(), ours);
+        connection.add_greeting(if self.shared.urgent.is_some() { line::offer_urgent(ours) } else { ours })?;
         connection.write().await?;
         match connection.read_greeting().await? {
             Greeting::Welcome => {}
@@ -125,7 +124,7 @@ impl Server {
             Greeting::Hello(_) => return Err(SessionError::Malformed("expected a welcome, got a hello".to_owned())),
         }
         self.shared.lines().for_each(|(_, peers)| peers.hear(&theirs.hello));
-        Ok(Incoming { shared: self.shared.clone(), host, connection, number, line, remote })
+        Ok(Incoming { shared: self.shared.clone(), host, connection, number, line, senders })
     }
 }
 
@@ -137,44 +136,7 @@ pub struct Incoming<C> {
     /// Connection number, which increases with each new connection.
     number: u64,
     line: Line,
-    remote: Remote,
-}
-
-/// The admitted process.
-enum Remote {
-    Current(Senders),
-    /// An older version, which lists all its groups in each hello.
-    Legacy {
-        inbound: Inbound,
-        /// Unhosted groups that have received frames since the remote process's last hello. The first frame for each is
-        /// answered with a hello.
-        absent: HashSet<GroupId>,
-    },
-}
-
-impl Remote {
-    /// Checks a process's first hello, and returns the response.
-    fn admit(host: &Arc<dyn Host>, theirs: &Introduction) -> Result<(Remote, Greeting), Refusal> {
-        if Topic::of(&theirs.hello) == Topic::All {
-            let inbound = Inbound::from_introduction(host.clone(), theirs)?;
-            let ours = shared_groups(host.as_ref(), &inbound);
-            return Ok((Remote::Legacy { inbound, absent: HashSet::new() }, ours));
-        }
-        let (senders, ours) = Senders::admit(host.clone(), theirs)?;
-        Ok((Remote::Current(senders), Topic::Admission.greeting(host.as_ref(), ours)))
-    }
-
-    fn check(&mut self, frame: &Frame) -> Result<(), FrameError> {
-        match self {
-            Remote::Current(senders) => senders.check(frame),
-            Remote::Legacy { inbound, .. } => inbound.check(frame),
-        }
-    }
-}
-
-/// Returns the hello for an older version. It omits groups that only this process hosts, since there may be too many.
-fn shared_groups(host: &dyn Host, inbound: &Inbound) -> Greeting {
-    Topic::All.greeting(host, host.hello_for(&sorted(inbound.groups())))
+    senders: Senders,
 }
 
 impl<C: Connection> Incoming<C> {
@@ -213,7 +175,7 @@ impl<C: Connection> Incoming<C> {
             if fatal.is_some() {
                 return false;
             }
-            match self.remote.check(frame) {
+            match self.senders.check(frame) {
                 Ok(()) => return true,
                 Err(error) if error.is_fatal() => fatal = Some(error),
                 Err(error) => dropped.push(error),
@@ -223,18 +185,7 @@ impl<C: Connection> Incoming<C> {
         let urgent = self.shared.urgent.as_ref().filter(|_| self.line == Line::Urgent);
         urgent.unwrap_or(&self.shared.peers).deliver(self.number, frames, self.host.as_ref());
         dropped.iter().for_each(|error| self.shared.frame_dropped(error));
-        let response = match &mut self.remote {
-            Remote::Current(senders) => senders.notice(),
-            Remote::Legacy { inbound, absent } => {
-                let known = absent.len();
-                absent.extend(dropped.iter().filter_map(|error| match error {
-                    FrameError::Receiver { group, .. } => Some(*group),
-                    _ => None,
-                }));
-                (absent.len() > known).then(|| shared_groups(self.host.as_ref(), inbound))
-            }
-        };
-        if let Some(greeting) = response {
+        if let Some(greeting) = self.senders.notice() {
             self.respond(vec![greeting]).await?;
         }
         fatal.map_or(Ok(()), |error| Err(error.into()))
@@ -244,26 +195,15 @@ impl<C: Connection> Incoming<C> {
     async fn announced(&mut self, theirs: &Introduction) -> Result<(), SessionError> {
         let host = self.host.as_ref();
         let mut response = Vec::new();
-        match &mut self.remote {
-            Remote::Current(senders) => {
-                let Answer { admitted, refused } = senders.add(theirs);
-                if !refused.is_empty() {
-                    refused.iter().for_each(|(theirs, refusal)| self.shared.group_refused(theirs.group, refusal));
-                    let (groups, refusals): (Vec<_>, Vec<_>) = refused.into_iter().unzip();
-                    response.push(Topic::Refusals.echo(host, groups));
-                    response.extend(refusals.into_iter().map(Greeting::Refused));
-                }
-                response.push(Topic::Admission.greeting(host, admitted));
-                response.extend(senders.notice());
-            }
-            Remote::Legacy { inbound, absent } => {
-                absent.clear();
-                if let Err(refusal) = inbound.announce(&theirs.hello) {
-                    return Err(refuse(&mut self.connection, refusal).await);
-                }
-                response.push(shared_groups(host, inbound));
-            }
+        let Answer { admitted, refused } = self.senders.add(theirs);
+        if !refused.is_empty() {
+            refused.iter().for_each(|(theirs, refusal)| self.shared.group_refused(theirs.group, refusal));
+            let (groups, refusals): (Vec<_>, Vec<_>) = refused.into_iter().unzip();
+            response.push(Topic::Refusals.echo(host, groups));
+            response.extend(refusals.into_iter().map(Greeting::Refused));
         }
+        response.push(Topic::Admission.greeting(host, admitted));
+        response.extend(self.senders.notice());
         self.respond(response).await
     }
 

@@ -281,7 +281,7 @@ mod tests {
     #[derive(Default)]
     struct Remote {
         answers_max: usize,
-        is_legacy: bool,
+        is_busy: bool,
         is_down: bool,
         dialed: AtomicUsize,
         open: AtomicUsize,
@@ -307,7 +307,7 @@ mod tests {
         }
 
         async fn is_reusable(&mut self) -> bool {
-            !self.remote.is_legacy
+            !self.remote.is_busy
         }
     }
 
@@ -361,8 +361,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_earlier_version_gets_few_connections_at_a_time() {
-        let remote = Arc::new(Remote { answers_max: 1, is_legacy: true, ..Remote::default() });
+    async fn process_that_keeps_no_connection_open_gets_few_connections_at_a_time() {
+        let remote = Arc::new(Remote { answers_max: 1, is_busy: true, ..Remote::default() });
         assert_eq!(ask_all(&remote, 1024).await, [""; 0]);
         assert_eq!(remote.open_max.load(Ordering::Relaxed), CONNECTIONS_MAX);
     }
@@ -376,7 +376,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn questions_beyond_the_capacity_time_out() {
-        let remote = Arc::new(Remote { answers_max: 1, is_legacy: true, ..Remote::default() });
+        let remote = Arc::new(Remote { answers_max: 1, is_busy: true, ..Remote::default() });
         let errors = ask_all(&remote, 10_000).await;
         assert!((1..10_000).contains(&errors.len()) && errors.iter().all(|error| error == "timed out"));
     }

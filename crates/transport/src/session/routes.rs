@@ -34,8 +34,6 @@ pub(super) struct Routes<'a> {
     link: &'a Link,
     line: Line,
     host: &'a dyn Host,
-    /// Whether the remote process runs an older version, which needs every hello to list all groups.
-    is_legacy: bool,
     routes: BTreeMap<Key, Route>,
     /// Route count that triggers the next sweep for removed peers.
     sweep_at: usize,
@@ -83,7 +81,6 @@ impl<'a> Routes<'a> {
             link,
             line,
             host,
-            is_legacy: false,
             routes: BTreeMap::new(),
             sweep_at: GROUPS_MAX,
             due: VecDeque::new(),
@@ -110,11 +107,9 @@ impl<'a> Routes<'a> {
         /// Bytes that a route may hold even if other routes have used up the limit.
         const SMALL_BYTES: usize = 512;
         let is_full = self.held_bytes + queued.size() > self.shared.options.queue.queue_bytes_max;
-        let is_legacy = self.is_legacy;
         let route = self.introduce(&queued.member).filter(|route| match route.state {
             // The frame's sender is not the local node.
             State::Open | State::Closed => false,
-            State::Retrying if is_legacy => false,
             _ => !is_full || (route.held.len() < 2 && queued.size() <= SMALL_BYTES),
         });
         let Some(route) = route else { return queued.member.counters.dropped() };
@@ -177,8 +172,7 @@ impl<'a> Routes<'a> {
             None if self.retries.is_empty() => None,
             None => {
                 let options = &self.shared.options;
-                let interval = if self.is_legacy { options.backoff_max } else { options.backoff_min };
-                let interval = interval.min(options.backoff_max);
+                let interval = options.backoff_min.min(options.backoff_max);
                 Some(self.retried_at.map_or(Duration::ZERO, |at| interval.saturating_sub(at.elapsed())))
             }
         }
@@ -214,23 +208,18 @@ impl<'a> Routes<'a> {
             }
         }
         self.asked = Some((groups, Instant::now()));
-        let topic = if self.is_legacy { Topic::All } else { Topic::Admission };
-        Some(topic.greeting(self.host, hello))
+        Some(Topic::Admission.greeting(self.host, hello))
     }
 
     /// Takes the groups for the next request, and returns them with their local replicas and their hello.
     fn next_groups(&mut self) -> (Vec<GroupId>, Vec<Replica>, Hello) {
-        let mut len = if self.is_legacy { self.due.len() } else { self.due.len().min(GROUPS_MAX) };
+        let mut len = self.due.len().min(GROUPS_MAX);
         loop {
-            let groups = if self.is_legacy {
-                sorted(self.routes.keys().map(|(group, _)| *group))
-            } else {
-                sorted(self.due.iter().take(len).map(|(group, _)| *group))
-            };
+            let groups = sorted(self.due.iter().take(len).map(|(group, _)| *group));
             // Read before the hello, so that a restart in between is noticed with the next frame.
             let replicas = groups.iter().map(|group| self.host.replica(*group)).collect();
             let hello = self.host.hello_for(&groups);
-            if self.is_legacy || len <= 1 || is_small(&hello) {
+            if len <= 1 || is_small(&hello) {
                 self.due.drain(..len);
                 return (groups, replicas, hello);
             }
@@ -249,7 +238,6 @@ impl<'a> Routes<'a> {
 
     /// Handles the hello that completes the remote side's handshake.
     pub(super) fn connected(&mut self, theirs: &Introduction) {
-        self.is_legacy = Topic::of(&theirs.hello) == Topic::All;
         self.answered(theirs, &mut Vec::new());
     }
 
@@ -263,7 +251,7 @@ impl<'a> Routes<'a> {
             (Ok(Greeting::Refused(refusal)), Some(group)) => self.refused(group, SessionError::RefusedThere(refusal)),
             (Err(error @ SessionError::RefusedThereOtherwise(_)), Some(group)) => self.refused(group, error),
             (Ok(Greeting::Hello(theirs)), None) => match Topic::of(&theirs.hello) {
-                Topic::All | Topic::Admission => self.answered(&theirs, released),
+                Topic::Admission => self.answered(&theirs, released),
                 Topic::Refusals => self.refusing.extend(theirs.hello.groups.iter().map(|ours| ours.group)),
                 Topic::Changes => self.changed(&theirs.hello.groups),
             },
@@ -301,9 +289,7 @@ impl<'a> Routes<'a> {
 
     /// Opens or closes the routes that an answer covers.
     fn answered(&mut self, theirs: &Introduction, released: &mut Vec<Queued>) {
-        let asked = self.asked.take().map(|(groups, _)| groups).unwrap_or_default();
-        // An earlier version also sends a hello when it has closed a group.
-        let groups = if self.is_legacy { sorted(self.routes.keys().map(|(group, _)| *group)) } else { asked };
+        let groups = self.asked.take().map(|(groups, _)| groups).unwrap_or_default();
         let process = RemoteProcess::new(&theirs.hello, &theirs.addresses);
         let hosted: BTreeMap<Key, &GroupHello> =
             theirs.hello.groups.iter().map(|hosted| ((hosted.group, hosted.node), hosted)).collect();

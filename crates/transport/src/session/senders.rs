@@ -17,7 +17,7 @@ use crate::{
 /// it between two requests has to fit in the connection's buffers.
 const CHANGES_MAX: usize = GROUPS_MAX / 2;
 
-/// The admitted groups, for a process that announces them separately.
+/// A remote process's admitted groups.
 pub(super) struct Senders {
     host: Arc<dyn Host>,
     /// The process, as of its latest request.
