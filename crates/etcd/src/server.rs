@@ -170,15 +170,12 @@ impl Server {
         }
     }
 
-    /// Enables history, which needs a leader and cluster format 9, and re-enables it whenever it is disabled. Never
-    /// returns. Without this, the first request enables history.
+    /// Enables history, which needs a leader, and re-enables it whenever it is disabled. Never returns.
+    /// Without this, the first request enables history.
     pub async fn maintain(&self) {
-        let mut has_warned = false;
         loop {
-            let enabled = self.enable_history().await;
-            if matches!(enabled, Err(Error::Unsupported(_))) && !std::mem::replace(&mut has_warned, true) {
-                tracing::info!("the etcd API is waiting for cluster format 9, which all members must support");
-            }
+            // A failed attempt is repeated like any other.
+            let _ = self.enable_history().await;
             sleep(RETRY_PAUSE).await;
         }
     }

@@ -9,7 +9,7 @@ use crate::{
     command::{self, Services},
     cpu,
     cursors::Cursors,
-    data::{Clock, Db, Failure, Layout, Settings, Source},
+    data::{Clock, Db, Failure, Settings, Source},
     pubsub::Hub,
     resp::{Decoder, Protocol, Reply, Request, RequestLimits},
     script::{Limits, Scripts},
@@ -175,7 +175,7 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
         show_script_call,
         survey_etcd: Box::new(|| Box::pin(async { Vec::new() })),
     };
-    let settings = Settings::new(&Empty, &services.clock, Layout::Versioned);
+    let settings = Settings::new(&Empty, &services.clock);
     let settings = Settings { budget: 5 * cpu::BUDGET, has_events: true, ..settings };
     let mut db = Db::new(settings, 0);
     let mut replies = Vec::new();

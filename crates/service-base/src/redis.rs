@@ -190,7 +190,6 @@ impl Topology for Members {
                 member.address = address(description.redis_host, description.redis_port);
                 member.sentinel_address = address(description.sentinel_host, description.sentinel_port);
                 (member.has_leader, member.applied_index) = (description.has_leader, description.applied_index);
-                member.supports_appointments = description.appointed.is_some();
                 member.is_impaired = description.is_impaired;
                 member.serves_etcd = description.serves_etcd;
             }

@@ -96,8 +96,8 @@ impl TryFrom<Answer> for Written {
 pub(crate) struct Context<'a> {
     pub(crate) services: &'a Services,
     pub(crate) database: u32,
-    /// Whether the cluster format is at least 7.
-    pub(crate) has_procedures: bool,
+    /// Whether the store has a replica in this process, which [`Step::TryIncrement`] requires.
+    pub(crate) has_executor: bool,
     /// Returns whether direct writes to a store key keep procedures from committing.
     pub(crate) is_contended: &'a dyn Fn(&Bytes) -> bool,
     /// Returns whether the client may write an internal row above the quota.
@@ -144,13 +144,21 @@ pub(crate) fn find(spec: &Spec, request: &[Bytes], context: &Context<'_>) -> Opt
             let deletes = args.rest().iter().map(|name| context.written_key(name).map(Step::Delete));
             Write::transaction(Vec::new(), deletes.collect::<Option<_>>()?, |written| Reply::count(written.removed()))
         }
-        "incr" | "decr" | "incrby" | "decrby" if context.has_procedures => {
+        "incr" | "decr" | "incrby" | "decrby" if context.has_executor => {
             let (key, by) = increment(args, context)?;
             Write::transaction(Vec::new(), vec![Step::TryIncrement(key, by)], sum)
         }
         "publish" | "spublish" => channels::publish_directly(args, context)?,
         _ => return None,
     }))
+}
+
+/// Returns the write for an increment on a store without an executor, where a procedure would starve on a hot key. If
+/// the store rejects it, the command must run as a procedure to find the right error.
+pub(crate) fn blind_increment(spec: &Spec, request: &[Bytes], context: &Context<'_>) -> Option<Write> {
+    let args = matches!(spec.name, "incr" | "decr" | "incrby" | "decrby").then(|| Arguments::of(spec, request))?;
+    let (key, by) = increment(args, context)?;
+    Some(Write::plain(vec![Step::Increment(key, by)], sum))
 }
 
 fn get(mut values: Vec<Option<Bytes>>) -> Reply {

@@ -5,7 +5,6 @@ mod bitmaps;
 mod channels;
 mod connection;
 pub(crate) mod direct;
-pub(crate) mod first_layout;
 mod geo;
 mod hashes;
 mod hyperloglog;

@@ -10,7 +10,7 @@ use super::{Connection, modes};
 use crate::{
     command::{self, Arguments, Group, Run, Spec},
     cpu,
-    data::{Head, Kind, keys},
+    data::keys,
     error,
     options::PortKind,
     procedure::{self, Invocation, Outcome, Watched},
@@ -214,15 +214,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         };
         transaction.failed_watch = other;
         for (key, found) in keys.into_iter().zip(read.value) {
-            let marker =
-                found.as_ref().filter(|it| Head::decode(&it.value).is_none()).and_then(|it| Kind::of(&it.value));
-            let elements = marker.map(|kind| KeyRange::prefix(keys::first_layout_prefix(kind, &key)));
             transaction.watched_bytes += key.len();
             transaction.watched.push(Watched {
                 key,
                 modified: found.map(|it| it.modified),
                 revision: read.revision,
-                elements,
+                elements: None,
             });
         }
         Ok(())

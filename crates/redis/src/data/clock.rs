@@ -166,7 +166,7 @@ mod tests {
     use coracle_kv::{Expiry, KeyRange, Revision, procedure::KeyCount, store::ScanPage};
 
     use super::*;
-    use crate::data::{Layout, Settings, source::Source};
+    use crate::data::{Settings, source::Source};
 
     const HOUR: i64 = 3_600_000;
     const LOG_TIME: Duration = Duration::from_secs(100);
@@ -238,7 +238,7 @@ mod tests {
             let reading = ClockReading { log_time, resolution: RESOLUTION_MIN, unix_millis: (now, now) };
             let read_clock = &|| Ok(has_reading.then_some(reading));
             let clock = Clock::default();
-            let db = Db::new(Settings { read_clock, ..Settings::new(&replica, &clock, Layout::Versioned) }, 0);
+            let db = Db::new(Settings { read_clock, ..Settings::new(&replica, &clock) }, 0);
             let time = db.unix_millis().unwrap();
             assert!(time.abs_diff(now + expected) < 600_000, "{ahead} {estimate:?} {has_reading}: {}", time - now);
         }

@@ -13,7 +13,7 @@ use coracle_kv::{
 };
 
 use super::{
-    Db, Failure, Head, Kind, Layout, Packed, Placement, Result, Rows, Scan, keys,
+    Db, Failure, Head, Kind, Packed, Placement, Result, Rows, Scan, keys,
     placement::{ELEMENT, INDEX},
     relocation,
     rows::{Proof, Storage},
@@ -39,8 +39,6 @@ pub(crate) struct Collection {
     pub(super) len: Option<u64>,
     /// Whether the key has a marker instead of a head.
     pub(super) has_marker: bool,
-    /// Whether elements were removed while the length was unknown.
-    pub(super) may_be_empty: bool,
     /// Whether the collection replaces whatever its key holds.
     pub(super) is_created: bool,
     pub(super) elements: Rows,
@@ -63,22 +61,15 @@ impl Collection {
     /// Starts an empty collection, which replaces the key's value and expiry when it is saved. Read everything that is
     /// needed from the old value first.
     pub(crate) fn create(db: &mut Db<'_>, kind: Kind, name: &Bytes) -> Result<Collection> {
-        if kind == Kind::Stream {
-            db.require_format("streams")?;
-        }
         let key = db.locate(name, true)?;
-        let has_marker = db.settings.layout == Layout::First;
-        let head = new_head(kind, has_marker);
+        let head = new_head(kind, false);
         let prefix = Bytes::from(element_prefix(head.kind, &key, Some(&head)));
-        if has_marker {
-            db.discard(&prefix);
-        }
         let storage =
             (db.settings.has_third_layout && kind != Kind::Stream).then(|| Storage::packed(Packed::new(kind)));
         db.changes.created.extend(storage.is_none().then(|| prefix.clone()));
         let elements = Rows { prefix, is_new: true, proof: Proof::Head, storage: storage.map(Rc::new) };
         let name = name.clone();
-        Ok(Collection { name, key, head, len: Some(0), has_marker, may_be_empty: false, is_created: true, elements })
+        Ok(Collection { name, key, head, len: Some(0), has_marker: false, is_created: true, elements })
     }
 
     pub(super) fn load(db: &mut Db<'_>, kind: Kind, name: &Bytes, value: &Bytes) -> Result<Collection> {
@@ -108,8 +99,7 @@ impl Collection {
         let proof = if has_marker { Proof::Marker } else { Proof::Head };
         let name = name.clone();
         let elements = Rows { prefix, is_new, proof, storage: storage.map(Rc::new) };
-        let mut collection =
-            Collection { name, key, head, len, has_marker, may_be_empty: false, is_created: false, elements };
+        let mut collection = Collection { name, key, head, len, has_marker, is_created: false, elements };
         if has_marker {
             collection.read_summary(db)?;
         }
@@ -146,7 +136,6 @@ impl Collection {
     /// Records that elements were added or removed.
     pub(crate) fn grow(&mut self, elements: i64) {
         self.len = self.len.map(|len| len.saturating_add_signed(elements));
-        self.may_be_empty |= elements < 0;
     }
 
     /// Returns the type-specific metadata, which is initially empty. The first layout stores it only for lists.
@@ -177,14 +166,10 @@ impl Collection {
         Rows { prefix, is_new: self.elements.is_new || !self.head.has_index, proof: Proof::Head, storage }
     }
 
-    /// Returns the index rows for writing, or `None` before cluster format 9. A collection that has them is not packed
-    /// when it is saved.
-    pub(crate) fn index_mut(&mut self, db: &Db<'_>) -> Option<Rows> {
-        if self.has_marker && db.settings.layout == Layout::First {
-            return None;
-        }
+    /// Returns the index rows for writing. A collection that has them is not packed when it is saved.
+    pub(crate) fn index_mut(&mut self) -> Rows {
         self.head.has_index = true;
-        Some(self.index())
+        self.index()
     }
 
     /// Encodes a field or member name for use in a row suffix. Very long names are truncated and hashed, so they sort
@@ -208,10 +193,7 @@ impl Collection {
     pub(crate) fn add_name(&mut self, db: &mut Db<'_>, name: &Bytes, encoded: &[u8]) -> Result<()> {
         self.grow(1);
         let Some(row) = long_name_row(encoded) else { return Ok(()) };
-        match self.index_mut(db) {
-            Some(index) => index.put(db, &row, name.clone()),
-            None => db.require_format("long names"),
-        }
+        self.index_mut().put(db, &row, name.clone())
     }
 
     /// Undoes [`Collection::add_name`].
@@ -232,7 +214,8 @@ impl Collection {
                 target.elements.put(db, &suffix, value)?;
             }
         }
-        if let Some(index) = self.head.has_index.then(|| target.index_mut(db)).flatten() {
+        if self.head.has_index {
+            let index = target.index_mut();
             let mut scan = self.index().scan(.., false);
             while let Some((suffix, value)) = scan.next(db)? {
                 if !stale_names.contains(&suffix[..]) {
@@ -244,12 +227,9 @@ impl Collection {
     }
 
     /// Stores the length and the metadata, which counts as a change for `WATCH`. An empty collection other than a
-    /// stream is deleted, and emits `del` if its key existed. From cluster format 9 on, this converts a marker.
+    /// stream is deleted, and emits `del` if its key existed. This converts a marker.
     pub(crate) fn save(mut self, db: &mut Db<'_>) -> Result<()> {
         db.check_access(&self.key, true)?;
-        if self.has_marker && db.settings.layout == Layout::First {
-            return self.save_marker(db);
-        }
         if let Some(is_written) = self.elements.storage.as_ref().and_then(|storage| storage.change.get()) {
             db.notify_change(self.head.kind, &self.name, is_written);
         }

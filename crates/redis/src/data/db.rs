@@ -31,21 +31,11 @@ const REMOVAL: &[u8] = b"!redis!q3";
 /// [Cost](cpu) of one lookup or seek.
 const READ_COST: usize = 10 * cpu::ITEM;
 
-/// The layout for collections that a procedure creates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Layout {
-    /// Markers, as before cluster format 9.
-    First,
-    /// Heads with a size and a version.
-    Versioned,
-}
-
 /// A procedure's execution environment.
 #[derive(Clone, Copy)]
 pub(crate) struct Settings<'a> {
     pub(crate) source: &'a dyn Source,
     pub(crate) clock: &'a Clock,
-    pub(crate) layout: Layout,
     /// Whether the cluster format permits packed collections, gaps in lists and [claims](super::relocation).
     pub(crate) has_third_layout: bool,
     /// Whether the cluster format permits [`Effect::Edit`].
@@ -84,11 +74,10 @@ pub(crate) struct Settings<'a> {
 
 impl<'a> Settings<'a> {
     /// Creates settings without a user, a budget, events or other restrictions.
-    pub(crate) fn new(source: &'a dyn Source, clock: &'a Clock, layout: Layout) -> Settings<'a> {
+    pub(crate) fn new(source: &'a dyn Source, clock: &'a Clock) -> Settings<'a> {
         Settings {
             source,
             clock,
-            layout,
             has_third_layout: false,
             has_edits: false,
             has_history: false,
@@ -316,16 +305,6 @@ impl<'a> Db<'a> {
         self.changes.created.truncate(savepoint.created);
         self.changes.messages.truncate(savepoint.messages);
         self.changes.events.truncate(savepoint.events);
-    }
-
-    /// Fails unless the cluster format is at least 9. `what` is a plural noun, such as "streams".
-    pub(crate) fn require_format(&self, what: &str) -> Result<()> {
-        match self.settings.layout {
-            Layout::Versioned => Ok(()),
-            Layout::First => {
-                Err(Reply::refusal(format!("ERR {what} require cluster format 9; upgrade all members")).into())
-            }
-        }
     }
 
     /// Checks that the user may read or write a store key.

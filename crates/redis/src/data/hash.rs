@@ -175,9 +175,7 @@ impl Hash {
         if old == new {
             return Ok(old);
         }
-        let Some(index) = self.collection.index_mut(db) else {
-            return db.require_format("expiring hash fields").map(|()| old);
-        };
+        let index = self.collection.index_mut();
         self.has_changed_deadlines = true;
         let by_deadline = |deadline| [BY_DEADLINE, &encode_deadline(deadline), encoded].concat();
         if let Some(old) = old {

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::{
     clock::{Clock, ClockReading, RELATIVE_TTL_MAX, unix_millis, unix_time},
     collection::{Collection, LONG_NAMES, element_prefix, long_name_row, new_head},
-    db::{Changes, Db, Event, Layout, Message, Settings},
+    db::{Changes, Db, Event, Message, Settings},
     head::{Head, Kind},
     keyspace::{Object, database_ranges},
     overlay::{Layered, Overlay},

@@ -154,7 +154,8 @@ pub(super) fn update(db: &mut Db<'_>, collection: &mut Collection, changes: Vec<
         Some(index) if len > 0 => index.update(db, changes),
         // A list does without its index while the store is full. That takes less than a byte per element.
         None if collection.kind() == Kind::List && (db.settings.room)(Margin::Full) < len => Ok(()),
-        None if len > BUCKET_MAX && collection.index_mut(db).is_some() => {
+        None if len > BUCKET_MAX => {
+            collection.index_mut();
             let all = Child { start: Bytes::new(), count: len, link: Link::Bucket };
             Index::new(collection, Node { height: 0, children: vec![all] }).update(db, Vec::new())
         }
@@ -180,8 +181,8 @@ impl Index {
             return Ok(());
         }
         let root = (0..HEIGHT_MAX).find_map(|height| Node::of_run(first, len, height));
-        let (root, nodes) = root.zip(list.index_mut(db)).ok_or_else(Failure::inconsistent)?;
-        nodes.put(db, ROOT, root.encode())
+        let root = root.ok_or_else(Failure::inconsistent)?;
+        list.index_mut().put(db, ROOT, root.encode())
     }
 
     /// Counts the rows in a range.

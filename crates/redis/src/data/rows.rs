@@ -302,7 +302,7 @@ mod tests {
     use coracle_kv::{Revision, procedure::KeyCount, store::ScanPage};
 
     use super::*;
-    use crate::data::{Clock, Layout, Settings, Source};
+    use crate::data::{Clock, Settings, Source};
 
     const ROWS: u32 = 100_000;
 
@@ -355,7 +355,7 @@ mod tests {
     fn c34_long_scan_that_picks_a_few_rows_keeps_few_pages_in_memory() {
         let source = Numbers::default();
         let clock = Clock::default();
-        let db = &mut Db::new(Settings::new(&source, &clock, Layout::Versioned), 0);
+        let db = &mut Db::new(Settings::new(&source, &clock), 0);
         let mut picked = Vec::new();
         for proof in [Proof::Ranges, Proof::Head] {
             let mut scan = Rows { proof, ..Rows::internal("") }.scan(KeyRange::all(), false);

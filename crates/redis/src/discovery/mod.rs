@@ -11,8 +11,6 @@
 //! - The first master is the leader, because procedures run there.
 //! - A master that shuts down appoints its successor, after it has sent its last replies.
 //! - If the master fails several surveys in a row, the successor appoints itself.
-//!
-//! Version 0.1.2 always names the leader. While a member does that, so do all others.
 
 mod events;
 mod view;
@@ -233,7 +231,6 @@ impl Discovery {
                     survey.responses.insert(member.id, now);
                 } else if let Some(last) = survey.members.iter().find(|last| last.id == member.id) {
                     (member.address, member.sentinel_address) = (last.address.clone(), last.sentinel_address.clone());
-                    member.supports_appointments = last.supports_appointments;
                 }
             }
             survey.responses.retain(|id, _| members.iter().any(|member| member.id == *id));
@@ -277,8 +274,7 @@ impl Discovery {
 
     fn interpret(&self, members: Vec<Member>, leader: Option<u64>, local: Option<SocketAddr>) -> Assessment {
         let leader = leader.filter(|leader| members.iter().any(|it| it.id == *leader && it.is_reachable));
-        let supports_appointments = self.topology.as_ref().is_some_and(|topology| topology.appointment().is_some())
-            && members.iter().all(|member| member.supports_appointments || member.address.is_none());
+        let supports_appointments = self.topology.as_ref().is_some_and(|topology| topology.appointment().is_some());
         let view = choose(&members, leader, self.leader().is_some(), local);
         Assessment { members, leader, view, supports_appointments }
     }

@@ -26,8 +26,6 @@ pub struct Member {
     pub address: Option<(String, u16)>,
     /// Likewise for the member's [Sentinel port](crate::Server::sentinel).
     pub sentinel_address: Option<(String, u16)>,
-    /// Whether the member exchanges [appointments](super::Topology::appointment).
-    pub supports_appointments: bool,
     /// Whether the member cannot execute commands although it responds, for example because its disk is full.
     pub is_impaired: bool,
     /// Whether the member serves etcd clients, whose keys `FLUSHDB` must not delete. If that is unknown, it is assumed

@@ -58,7 +58,7 @@ use super::{
 };
 use crate::{
     command,
-    data::{Changes, Layout, keys::RESERVED},
+    data::{Changes, keys::RESERVED},
     internal::probes,
 };
 
@@ -471,7 +471,7 @@ impl Executor {
             }
         };
         if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !probes::WATCHED_KEYS_IGNORED.is_on() {
-            conditions.extend(job.invocation.watches(Layout::Versioned));
+            conditions.extend(job.invocation.watches());
         }
         let Changes { expected, mut writes, patches, mut edits, created, margin, .. } = changes;
         writes.retain(|(key, _)| patches.binary_search_by(|patch| patch.key.cmp(key)).is_err());

@@ -111,17 +111,10 @@ impl BackgroundSurvey {
 /// permissions.
 pub(super) async fn refusal(kv: &Arc<dyn Kv>, answers: &[Option<bool>]) -> Result<Option<Reply>> {
     let db = Level::new(kv.clone());
-    let find = async {
-        if serves_etcd(&db, answers).await? {
-            return Ok(Some(shared_with("etcd clients")));
-        }
-        Ok(has_leased_key(&db).await?.then(|| shared_with(HAS_LEASES)))
-    };
-    match find.await {
-        // Before cluster format 9, there is no etcd API, and leases cannot be listed.
-        Err(Error::Unsupported(_)) => Ok(None),
-        found => found,
+    if serves_etcd(&db, answers).await? {
+        return Ok(Some(shared_with("etcd clients")));
     }
+    Ok(has_leased_key(&db).await?.then(|| shared_with(HAS_LEASES)))
 }
 
 fn shared_with(what: &str) -> Reply {

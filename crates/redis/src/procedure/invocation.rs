@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{self, Services, Spec},
-    data::{Block, Changes, Db, Failure, Layout, Settings},
+    data::{Block, Changes, Db, Failure, Settings},
     internal::probes,
     resp::{Protocol, Reply, Request},
     script,
@@ -48,20 +48,17 @@ pub(crate) struct Watched {
     pub(crate) modified: Option<Revision>,
     /// The revision that `WATCH` has read.
     pub(crate) revision: Revision,
-    /// The element range for a collection with a marker, since a marker does not change with its elements.
+    /// Unused, but part of the encoding that executors decode.
     pub(crate) elements: Option<KeyRange>,
 }
 
 impl Watched {
-    /// Returns the conditions that hold until the key changes.
-    fn conditions(&self, layout: Layout) -> impl Iterator<Item = Condition> + use<> {
-        let key = match self.modified {
+    /// Returns the condition that holds until the key changes.
+    fn condition(&self) -> Condition {
+        match self.modified {
             Some(modified) => Condition::RevisionIs(self.key.clone(), modified),
             None => Condition::Unchanged(KeyRange::key(&self.key), self.revision),
-        };
-        // From cluster format 9 on, any change replaces the marker.
-        let elements = self.elements.clone().filter(|_| layout == Layout::First);
-        [key].into_iter().chain(elements.map(|elements| Condition::Unchanged(elements, self.revision)))
+        }
     }
 }
 
@@ -125,8 +122,8 @@ impl Invocation {
     }
 
     /// Returns the conditions that hold until a watched key changes.
-    pub(super) fn watches(&self, layout: Layout) -> Vec<Condition> {
-        self.watched.iter().flat_map(|watched| watched.conditions(layout)).collect()
+    pub(super) fn watches(&self) -> Vec<Condition> {
+        self.watched.iter().map(Watched::condition).collect()
     }
 
     /// Runs the procedure, without any effect on the store.

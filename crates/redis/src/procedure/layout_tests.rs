@@ -22,7 +22,7 @@ use crate::{
     copy::{Copier, Destination, Row},
     cursors::Cursors,
     data::{
-        Clock, Layout, LocalSource, Settings,
+        Clock, LocalSource, Settings,
         rank_index::{Child, Link, Node},
     },
     pubsub::Hub,
@@ -63,7 +63,7 @@ impl Store {
     async fn commit(&self, requests: Vec<Vec<Bytes>>) -> (Vec<Bytes>, Vec<(Bytes, Effect)>) {
         let state = self.db.kv().replica().unwrap().state();
         let source = LocalSource { state: &*state, at: None, remote: None };
-        let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
+        let settings = Settings::new(&source, &self.services.clock);
         let settings = Settings {
             has_third_layout: self.has_third_layout,
             has_same_roles: &|_, _| self.has_same_roles,
@@ -229,8 +229,7 @@ async fn c34_forged_rank_index_fails_quickly() {
     let state = store.db.kv().replica().unwrap().state();
     let clock = Clock::default();
     let source = LocalSource { state: &*state, at: None, remote: None };
-    let settings =
-        Settings { has_third_layout: true, budget: 1 << 26, ..Settings::new(&source, &clock, Layout::Versioned) };
+    let settings = Settings { has_third_layout: true, budget: 1 << 26, ..Settings::new(&source, &clock) };
     let invocation = Invocation { requests: vec![words("LTRIM a 0 -9")], ..Invocation::default() };
     let execution = invocation.execute(&store.services, settings);
     assert!(execution.outcome.is_err() && execution.cost < 1 << 20, "{}", execution.cost);
@@ -305,11 +304,7 @@ async fn repeated_changes_to_a_packed_hash_hold_few_copies_of_it() {
     let state = store.db.kv().replica().unwrap().state();
     let source = LocalSource { state: &*state, at: None, remote: None };
     let reserve = &|total| coracle_kv::internal::within("memory", 1 << 20, total);
-    let settings = Settings {
-        has_third_layout: true,
-        reserve,
-        ..Settings::new(&source, &store.services.clock, Layout::Versioned)
-    };
+    let settings = Settings { has_third_layout: true, reserve, ..Settings::new(&source, &store.services.clock) };
     let script = "for i = 1, 500 do redis.call('HINCRBY', 'a', 'n', 1) redis.call('EXPIRE', 'a', 99) end";
     for requests in [vec![words("HINCRBY a n 1"); 500], vec![["EVAL", script, "0"].map(Bytes::from).into()]] {
         let invocation = Invocation { requests, is_transaction: true, ..Invocation::default() };
@@ -328,7 +323,7 @@ async fn lack_of_memory_after_a_watched_key_has_changed_is_not_a_conflict() {
     let state = store.db.kv().replica().unwrap().state();
     let source = LocalSource { state: &*state, at: None, remote: None };
     let busy = Error::Busy { retry_after: Default::default() };
-    let settings = Settings::new(&source, &store.services.clock, Layout::Versioned);
+    let settings = Settings::new(&source, &store.services.clock);
     let settings = Settings { reserve: &|_| Err(busy.clone()), ..settings };
     let watched = vec![Watched { key: "watched".into(), modified: None, revision: Revision(1), elements: None }];
     let invocation = Invocation { watched, is_transaction: true, ..Invocation::default() };

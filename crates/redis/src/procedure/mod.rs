@@ -1,8 +1,8 @@
 //! Runs procedures: single commands, transactions and scripts.
 //!
 //! A procedure that may write goes through the [router](router) to a serial [executor](executor), normally the
-//! leader's. A read-only procedure runs [on the client's node](query). Without cluster format 9, or on a store in
-//! another process, procedures run [optimistically](portable).
+//! leader's. A read-only procedure runs [on the client's node](query). On a store in another process,
+//! procedures run [optimistically](portable).
 
 mod backlog;
 mod blocking;
@@ -47,7 +47,6 @@ pub(crate) use self::{
     portable::hold,
 };
 use self::{
-    portable::Portable,
     router::{RoutedKv, Router},
     threads::Threads,
     waiting::Waiting,
@@ -66,7 +65,6 @@ pub(crate) struct Procedures {
     kv: Arc<dyn Kv>,
     /// `None` if the store has no replica in this process.
     router: Option<Arc<Router>>,
-    portable: Portable,
     waiting: Arc<Waiting>,
     threads: Threads,
 }
@@ -82,7 +80,7 @@ impl Procedures {
         let waiting = Arc::new(Waiting::new(Level::new(kv.clone())));
         let router = |replica| Router::new(kv.clone(), replica, services.clone(), waiting.clone(), topology, budget);
         let router = kv.replica().map(router).map(Arc::new);
-        Procedures { services, kv, router, portable: Portable::default(), waiting, threads: Threads::default() }
+        Procedures { services, kv, router, waiting, threads: Threads::default() }
     }
 
     /// Receives the other nodes' procedures and replies until dropped.
@@ -173,9 +171,9 @@ impl Caller {
     pub(crate) fn with_context<T>(&self, database: u32, find: impl FnOnce(&Context<'_>) -> T) -> T {
         let Procedures { services, router, .. } = &*self.procedures;
         let is_contended = |key: &_| router.as_ref().is_some_and(|router| router.contention.includes(key));
-        let has_procedures = self.has_executor();
+        let has_executor = self.has_executor();
         let may_use_margin = &|row: &[u8]| self.may_use_margin(row);
-        find(&Context { services, database, has_procedures, is_contended: &is_contended, may_use_margin })
+        find(&Context { services, database, has_executor, is_contended: &is_contended, may_use_margin })
     }
 
     /// Runs one procedure. The connection must have nothing else in flight.

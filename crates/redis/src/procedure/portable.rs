@@ -1,18 +1,9 @@
-//! Runs procedures optimistically through the ordinary store API: before cluster format 9, and on stores without a
-//! replica in this process.
+//! Runs procedures optimistically through the ordinary store API, on stores without a replica in this process.
 //!
 //! A procedure reads a pinned revision, commits on condition that nothing it has read has changed, and otherwise
 //! retries with backoff.
 
-use std::{
-    cell::LazyCell,
-    future::poll_fn,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{cell::LazyCell, future::poll_fn, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_kv::{
@@ -22,20 +13,16 @@ use coracle_kv::{
     store::KvExt,
     store::{WriteRequest, WriteResponse},
 };
-use tokio::{
-    sync::OnceCell,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{Caller, Invocation, Outcome, flush, invocation::Execution, threads};
 use crate::{
     blocker::Blocker,
     command::{
         self,
-        direct::{Write, Written},
-        first_layout,
+        direct::{self, Write, Written},
     },
-    data::{Changes, ClockReading, Head, Kind, Layout, RemoteSource, Settings, keys},
+    data::{Changes, ClockReading, RemoteSource, Settings},
     error, pubsub,
 };
 
@@ -44,53 +31,12 @@ const TIME_MAX: Duration = Duration::from_secs(10);
 /// Initial and maximum backoff between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
 
-/// The known format of a store that has no replica in this process.
-#[derive(Default)]
-pub(super) struct Portable {
-    is_probed: OnceCell<()>,
-    rejects_first_layout: AtomicBool,
-}
-
-/// Probes whether the store rejects the first layout, with a no-op transaction.
-async fn probe(caller: &Caller) -> Result<()> {
-    let list = keys::first_layout_prefix(Kind::List, b"").into();
-    let then = vec![Step::Trim { list, first: 0, last: -1, values: false }];
-    let unchanged = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
-    match caller.procedures.kv.update(unchanged, None).await.map_err(error::without_effect) {
-        Err(Error::Rejected(_)) => caller.procedures.portable.rejects_first_layout.store(true, Ordering::Relaxed),
-        Err(error) if error.is_retryable() => return Err(error),
-        _ => {}
-    }
-    Ok(())
-}
-
-/// Returns the layout for new collections.
-async fn layout(caller: &Caller) -> Result<Layout> {
-    let procedures = &caller.procedures;
-    let portable = &caller.procedures.portable;
-    let is_versioned = match procedures.state() {
-        Some(state) => state.is_supported(),
-        None => portable.is_probed.get_or_try_init(|| probe(caller)).await.map(|()| false)?,
-    };
-    Ok(if is_versioned || portable.rejects_first_layout.load(Ordering::Relaxed) {
-        Layout::Versioned
-    } else {
-        Layout::First
-    })
-}
-
 pub(super) async fn run(caller: &Arc<Caller>, invocation: Invocation) -> Result<Outcome> {
     let invocation = Arc::new(invocation);
     let deadline = Instant::now() + TIME_MAX;
     let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
     loop {
-        let layout = layout(caller).await;
-        let error = match async { attempt(caller, &invocation, layout.clone()?).await }.await {
-            // The cluster has switched to format 9 in the meantime.
-            Err(Error::Rejected(_)) if layout == Ok(Layout::First) => {
-                caller.procedures.portable.rejects_first_layout.store(true, Ordering::Relaxed);
-                Error::Conflict
-            }
+        let error = match attempt(caller, &invocation).await {
             Err(error) if error.is_retryable() || matches!(error, Error::SnapshotGone(_)) => error,
             outcome => return outcome,
         };
@@ -102,11 +48,10 @@ pub(super) async fn run(caller: &Arc<Caller>, invocation: Invocation) -> Result<
     }
 }
 
-async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Layout) -> Result<Outcome> {
+async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>) -> Result<Outcome> {
     if let ([request], false) = (&invocation.requests[..], invocation.is_transaction)
         && let Ok(spec) = command::find_accepted(request)
-        && let Some(write) =
-            caller.with_context(invocation.database, |it| first_layout::find(spec, request, it, layout))
+        && let Some(write) = caller.with_context(invocation.database, |it| direct::blind_increment(spec, request, it))
         && let Some(outcome) = write_blindly(caller, invocation, write).await?
     {
         return Ok(outcome);
@@ -119,7 +64,7 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let state = caller.procedures.state();
         let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), blocker: &blocker, state };
         let services = &caller.procedures.services;
-        let settings = Settings::new(&source, &services.clock, layout);
+        let settings = Settings::new(&source, &services.clock);
         let is_read_only = !caller.access.is_writer();
         let reading = LazyCell::new(|| blocker.block_on(ClockReading::take(&*caller.procedures.kv, state)));
         let read_clock = || if is_read_only { Ok(None) } else { (*reading).clone().map(Some) };
@@ -135,20 +80,12 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         changes.writes.retain(|(key, _)| !key.starts_with(pubsub::EVENTS));
     }
     let outcome = outcome?;
-    let is_head = |effect: &Effect| matches!(effect, Effect::Put(value, _) if Head::decode(value).is_some());
-    if layout == Layout::First && changes.writes.iter().any(|(_, effect)| is_head(effect)) {
-        // The store accepts any transaction with a head, even if it writes another collection in the first layout.
-        probe(caller).await?;
-        if caller.procedures.portable.rejects_first_layout.load(Ordering::Relaxed) {
-            return Err(Error::Conflict);
-        }
-    }
-    let watched = invocation.watches(layout);
+    let watched = invocation.watches();
     if matches!(outcome, Outcome::Aborted { .. }) || changes.writes.is_empty() && watched.is_empty() {
         return Ok(outcome);
     }
     if !changes.writes.is_empty() {
-        let transaction = transaction(changes, watched.clone(), revision, layout);
+        let transaction = transaction(changes, watched.clone(), revision);
         let committed =
             coracle_kv::Outcome::try_from(caller.writer.update(WriteRequest::Transaction(transaction)).await?)?;
         if committed.held {
@@ -179,16 +116,12 @@ async fn write_blindly(caller: &Caller, invocation: &Invocation, write: Write) -
     Ok(Some(invocation.outcome(&(write.reply)(written))))
 }
 
-fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revision, layout: Layout) -> Transaction {
-    let Changes { expected, ranges, scanned, unleased, writes, created, .. } = changes;
+fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revision) -> Transaction {
+    let Changes { expected, ranges, scanned, unleased, writes, .. } = changes;
     let read = expected.iter().map(|expected| KeyRange::key(&expected.key)).chain(ranges).chain(scanned);
     conditions.extend(read.map(|range| Condition::Unchanged(range, revision)));
-    // Before cluster format 9, leases cannot be compared.
-    conditions.extend(unleased.into_iter().filter(|_| layout != Layout::First).map(flush::has_no_lease));
-    // In the first layout, a new collection has the same rows as any earlier one with its key.
-    let cleared =
-        created.iter().filter(|_| layout == Layout::First).map(|prefix| Step::clear(KeyRange::prefix(prefix)));
-    Transaction { conditions, then: cleared.chain(writes.into_iter().map(step)).collect(), otherwise: Vec::new() }
+    conditions.extend(unleased.into_iter().map(flush::has_no_lease));
+    Transaction { conditions, then: writes.into_iter().map(step).collect(), otherwise: Vec::new() }
 }
 
 pub(super) fn step((key, effect): (Bytes, Effect)) -> Step {

@@ -16,7 +16,7 @@ use crate::{
     blocker::Blocker,
     command::{Flags, Services, Spec},
     cpu,
-    data::{Layout, LocalSource, RemoteSource, Settings},
+    data::{LocalSource, RemoteSource, Settings},
     internal::probes,
 };
 
@@ -128,7 +128,7 @@ fn attempt(
     let scans = |spec: &Spec| matches!(spec.name, "keys" | "scan" | "randomkey") || spec.has(Flags::SCRIPTING);
     let may_scan = !needs_one_state || invocation.is_transaction || invocation.has_command(scans);
     let generation = (needs_one_state && may_scan).then(|| source.state.generation());
-    let settings = Settings::new(source, &services.clock, Layout::Versioned);
+    let settings = Settings::new(source, &services.clock);
     let settings = Settings { budget, reserve, is_read_only: true, may_scan, ..settings };
     let Execution { outcome, changes, cost } = invocation.execute(services, settings);
     let validate = |outcome| {

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     blocker::Blocker,
     command::Services,
-    data::{Changes, ClockReading, Layered, Layout, LocalSource, RemoteSource, Settings},
+    data::{Changes, ClockReading, Layered, LocalSource, RemoteSource, Settings},
     internal::probes,
 };
 
@@ -101,7 +101,7 @@ impl Runner {
 
     /// Returns whether the keys that a job watches are unchanged.
     pub(super) fn holds_watches(&self, job: &Job) -> Result<bool> {
-        let watches = job.invocation.watches(Layout::Versioned);
+        let watches = job.invocation.watches();
         if watches.is_empty() { Ok(true) } else { self.blocker.block_on(portable::hold(&self.db, watches)) }
     }
 
@@ -123,7 +123,7 @@ impl Runner {
             let pending = speculation.over(self.applied()).ok_or(Error::Conflict)?;
             let below = self.source(None);
             let source = Layered { pending, below: &below };
-            let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
+            let settings = Settings::new(&source, &self.services.clock);
             Ok(self.execute(job, turns, Settings { may_scan: probes::SCAN_UNCHECKED.is_on(), budget, ..settings }))
         })
     }
@@ -134,7 +134,7 @@ impl Runner {
         let snapshot = self.blocker.block_on(pin).map_err(as_retryable)?;
         probes::PROCEDURE_PINNED.widen();
         let source = self.source(Some(snapshot.revision()));
-        let settings = Settings::new(&source, &self.services.clock, Layout::Versioned);
+        let settings = Settings::new(&source, &self.services.clock);
         Ok((self.on_one_replica(|| Ok(self.execute(job, turns, settings)))?, snapshot.revision()))
     }
 

@@ -10,6 +10,7 @@ use coracle_redis::check::{check, repair};
 use crate::{
     common::{Client, start},
     lists::expect,
+    migration::OldCluster,
 };
 
 async fn serve(kv: Arc<dyn Kv>) -> (Level, Client) {
@@ -80,7 +81,13 @@ async fn no_sequence_of_commands_counts_as_damage() {
         XREADGROUP GROUP g# c# COUNT 2 STREAMS t >; XAUTOCLAIM t g# c# 0 0; XGROUP DELCONSUMER t g# c#; \
         XGROUP DESTROY t g#; XGROUP SETID t g# 0; COPY z k# REPLACE; COPY t k# REPLACE; COPY h k# DB 3 REPLACE; DEL k#";
     let requests: Vec<&str> = requests.split("; ").collect();
-    let old = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
+    let old = OldCluster::start().await;
+    for kind in ["list", "hash", "set", "zset"] {
+        old.add(kind, &kind[..1], 0..9).await;
+    }
+    let report = check(&old.db()).await.unwrap();
+    assert_eq!((report.damaged, report.collections), (Vec::new(), 4));
+    let old = old.upgrade().await;
     for (kv, rounds) in [(Arc::new(MemoryKv::new()) as Arc<dyn Kv>, 30), (old.node(0).kv(), 5)] {
         let ((db, mut client), mut random) = (serve(kv).await, fastrand::Rng::with_seed(1));
         add_members(&mut client, 300).await;
@@ -163,28 +170,20 @@ async fn key_without_elements_is_removed_and_undecodable_rows_stay() {
 
 #[tokio::test]
 async fn first_layout_is_repaired_before_and_after_the_switch() {
-    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
-    let (db, mut client) = serve(cluster.node(0).kv()).await;
+    let old = OldCluster::start().await;
     let damage = async |db: &Level| {
         let list = db.prefix("!redis!l1:l").keys().collect_all().await.unwrap();
         write(db, [Step::del(list[2].clone()), Step::put("!redis!z1:z", "7")]).await;
     };
-    run(&mut client, "RPUSH l a b c d; ZADD z 1 a 2 b").await;
-    damage(&db).await;
-    assert_eq!(repair_all(&db).await, ["l", "z"]);
-    expect(&mut client, "LRANGE l 0 -1 -> [\"a\", \"c\", \"d\"] \n ZCARD z -> :2").await;
+    old.add("list", "l", ["a", "b", "c", "d"]).await;
+    old.add("zset", "z", ["a", "b"]).await;
+    damage(&old.db()).await;
+    assert_eq!(repair_all(&old.db()).await, ["l", "z"]);
 
-    damage(&db).await;
-    cluster.reconfigure(|_, builder| builder);
-    cluster.stop(0).await;
-    let kv = cluster.restart(0).await.kv();
-    let (db, probe) = (Level::new(kv.clone()), || Step::del("!redis!h1:xy"));
-    let is_rejected = async || {
-        let written = db.transact(Transaction { then: vec![probe()], ..Transaction::default() }).await;
-        matches!(written, Err(coracle_level::Error::Rejected(_)))
-    };
-    cluster.wait_until("the switch", is_rejected).await;
-    assert_eq!(repair_all(&db).await, ["l", "z"]);
+    damage(&old.db()).await;
+    let cluster = old.upgrade().await;
+    let kv = cluster.node(0).kv();
+    assert_eq!(repair_all(&Level::new(kv.clone())).await, ["l", "z"]);
     expect(&mut serve(kv).await.1, "LRANGE l 0 -1 -> [\"a\", \"d\"] \n ZCARD z -> :2").await;
 }
 

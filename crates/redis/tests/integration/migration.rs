@@ -1,8 +1,10 @@
-//! The first layout before cluster format 9, and its conversion afterwards.
+//! Collections that cluster format 3 has stored, and their conversion.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle::testing::TestCluster;
-use coracle_level::{Level, procedure::CollectionHead};
+use coracle_level::{Expiry, Level, Step, Transaction, collections::Score, procedure::CollectionHead};
 
 use crate::{
     common::{Client, new_client, start},
@@ -10,41 +12,78 @@ use crate::{
     lists::expect,
 };
 
-/// Starts a cluster with format 3.
-async fn start_old_cluster() -> (TestCluster, Client) {
-    let cluster = TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
-    let client = Client::connect(start(cluster.node(0).kv()).await).await;
-    (cluster, client)
+/// A cluster in format 3, which takes collections in the first layout.
+pub(crate) struct OldCluster(TestCluster);
+
+impl OldCluster {
+    pub(crate) async fn start() -> OldCluster {
+        OldCluster(TestCluster::start_with(1, |_, builder| builder.options(|it| it.replica.format_max = 3)).await)
+    }
+
+    pub(crate) fn db(&self) -> Level {
+        Level::new(self.0.node(0).kv())
+    }
+
+    /// Stores a collection with the steps that the Redis port used. A sorted set's scores are its members' positions.
+    pub(crate) async fn add(&self, kind: &str, key: &str, names: impl IntoIterator<Item = impl ToString>) {
+        let prefix = format!("!redis!{}{}:{key}", &kind[..1], key.len());
+        let element = |(position, name): (u32, String)| match kind {
+            "list" => Step::Push { list: prefix.clone().into(), value: name.into(), front: false },
+            "zset" => {
+                let score = Some(Score::new(position.into()));
+                Step::Rank { ranking: prefix.clone().into(), name: name.into(), score }
+            }
+            "hash" => Step::put(format!("{prefix}{name}"), position.to_string()),
+            _ => Step::put(format!("{prefix}{name}"), ""),
+        };
+        let marker = Step::put(key, format!("\0redis {kind}\0"));
+        let elements = (0..).zip(names.into_iter().map(|name| name.to_string())).map(element);
+        let then = [marker].into_iter().chain(elements).collect();
+        self.db().transact(Transaction { then, ..Transaction::default() }).await.unwrap();
+    }
+
+    /// Restarts the node with this version.
+    pub(crate) async fn upgrade(self) -> TestCluster {
+        self.0.reconfigure(|_, builder| builder);
+        self.0.stop(0).await;
+        self.0.restart(0).await;
+        self.0
+    }
 }
 
 #[tokio::test]
 async fn both_layouts_give_the_same_replies() {
-    let ((_cluster, mut old), mut new) = (start_old_cluster().await, new_client().await);
-    let requests = "RPUSH k a b c d e; LPUSH k z; LPOP k; RPOP k 2; LPOP k 0; LPOP k x; LINSERT k AFTER a y; LREM k 1 b; \
-        LRANGE k 0 -1; SADD k a; HDEL k a; LTRIM k 1 -1; LPOP k 9; LPOP k; RPOP k 1; HSET k a 1 b 2 a 3; HMSET k c x; \
-        HSET k a; HINCRBY k a 2; HINCRBY k c 1; HLEN k; RPOP k; DEL k; HDEL k a; HSET k b 1; HGETALL k; HDEL k a b; \
-        SADD k a b a; SREM k a x; SCARD k; SUNIONSTORE k k; ZADD k 1 a; SPOP k; ZADD k 1 a 2 b 3 a; ZADD k NX 9 a; \
-        ZADD k x a; ZRANGE k 0 -1 WITHSCORES; ZREM k a x; ZREM k b; GET k";
+    let cluster = OldCluster::start().await;
+    for kind in ["list", "hash", "set", "zset"] {
+        cluster.add(kind, &kind[..1], ["a", "b", "c", "d"]).await;
+    }
+    let cluster = cluster.upgrade().await;
+    let mut old = Client::connect(start(cluster.node(0).kv()).await).await;
+    let mut new = new_client().await;
+    for request in ["RPUSH l a b c d", "HSET h a 0 b 1 c 2 d 3", "SADD s a b c d", "ZADD z 0 a 1 b 2 c 3 d"] {
+        new.ask(request).await;
+    }
+    let requests = "LRANGE l 0 -1; SADD l a; LPUSH l z; RPOP l 2; LINSERT l AFTER a y; LREM l 1 b; LTRIM l 1 -1; \
+        LPOP l 9; LPOP l; HLEN h; RPOP h; HINCRBY h a 2; HEXPIRE h 100 FIELDS 1 b; HDEL h c x; HGETALL h; HDEL h a b d; \
+        SCARD s; SREM s a x; SUNIONSTORE s s; ZADD s 1 a; ZRANK z c; ZADD z NX 9 a; ZADD z 7 a 4 e; \
+        ZRANGE z 0 -1 WITHSCORES; ZREM z a x; EXISTS l h s z";
     for request in requests.split("; ") {
         assert_eq!(old.ask(request).await, new.ask(request).await, "{request}");
     }
-    old.ask("HSET k a 1").await;
-    assert!(old.ask("HEXPIRE k 10 FIELDS 1 a").await.contains("require cluster format 9"));
 }
 
 #[tokio::test]
 async fn c26_collections_are_converted_after_the_switch_and_dead_rows_are_deleted() {
-    let (cluster, mut client) = start_old_cluster().await;
-    client.ask_long("ZADD z", (0..300).flat_map(|number| [number.to_string(), format!("m{number}")])).await;
-    client.ask_long("SADD dead", (0..2500).map(|number| number.to_string())).await;
-    for request in ["HSET h a 1 b 2", "EXPIRE h 1000", "RPUSH l b c", "LPUSH l a", "SET dead text"] {
-        client.ask(request).await;
-    }
-    assert_eq!(Level::new(cluster.node(0).kv()).get("h").await.unwrap().unwrap(), "\0redis hash\0");
+    let old = OldCluster::start().await;
+    old.add("zset", "z", (0..300).map(|number| format!("m{number}"))).await;
+    old.add("set", "dead", 0..2500).await;
+    old.add("hash", "h", ["a", "b"]).await;
+    old.add("list", "l", ["a", "b", "c"]).await;
+    old.db().put_with("h", "\0redis hash\0", Expiry::After(Duration::from_secs(1000))).await.unwrap();
+    old.db().put("dead", "text").await.unwrap();
 
-    cluster.reconfigure(|_, builder| builder);
-    cluster.stop(0).await;
-    let kv = cluster.restart(0).await.kv();
+    let cluster = old.upgrade().await;
+    let kv = cluster.node(0).kv();
     let (db, mut client) = (Level::new(kv.clone()), Client::connect(start(kv).await).await);
     for key in ["h", "l", "z"] {
         let is_head = |value: Option<Bytes>| value.is_some_and(|value| CollectionHead::parse(&value).is_some());

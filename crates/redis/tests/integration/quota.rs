@@ -112,14 +112,6 @@ async fn c30_greedy_script_stops_neither_consumers_nor_new_scripts() {
     release_lock(&mut client).await;
 }
 
-#[tokio::test]
-async fn c26_format_9_has_no_margin_but_runs_new_scripts() {
-    let (_cluster, mut client) = full_store(9).await;
-    assert!(is_refused(&mut client, "XREADGROUP GROUP workers one STREAMS jobs >").await);
-    assert_eq!(client.ask(r#"EVAL "return redis.call('GET', 'lock')" 0"#).await, "\"me\"");
-    release_lock(&mut client).await;
-}
-
 /// Releases the lock as redis-py does.
 async fn release_lock(client: &mut Client) {
     let digest = client.ask(&format!("SCRIPT LOAD {RELEASE}")).await;

@@ -192,7 +192,7 @@ fn create_group(db: &mut Db<'_>, key: &Bytes, source: &rdb::Group) -> Result<()>
     if stream.group(db, &source.name)?.is_some() {
         return bad_format();
     }
-    let mut group = stream.create_group(db, &source.name)?;
+    let mut group = stream.create_group(&source.name);
     group.set_position(id(source.last_id), source.entries_read);
     for consumer in &source.consumers {
         if group.consumer(db, &consumer.name)?.is_some() {

@@ -92,7 +92,7 @@ fn load(db: &mut Db<'_>, options: &[Bytes], source: &[u8], limits: Limits) -> Ou
     if let Some(unknown) = options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
         return Err(Reply::error(format!("ERR Unknown option given: {}", shown(unknown))).into());
     }
-    let library = describe(db, source, limits)?;
+    let library = describe(source, limits)?;
     match libraries::library(db, &library.name)? {
         Some(_) if options.is_empty() => {
             return Err(Reply::error(format!("ERR Library '{}' already exists", shown(&library.name))).into());
@@ -105,8 +105,7 @@ fn load(db: &mut Db<'_>, options: &[Bytes], source: &[u8], limits: Limits) -> Ou
 }
 
 /// Compiles and runs a library's code to find its functions.
-fn describe(db: &Db<'_>, source: &[u8], limits: Limits) -> Result<Library> {
-    db.require_format("functions")?;
+fn describe(source: &[u8], limits: Limits) -> Result<Library> {
     Sandbox::with(|sandbox| {
         let program = sandbox.compile(Kind::Library, source, limits)?;
         let functions = sandbox.functions(&program, limits)?;
@@ -134,7 +133,7 @@ fn restore(db: &mut Db<'_>, payload: &[u8], policy: &[u8], limits: Limits) -> Ou
     let mut restored = Vec::new();
     for source in &sources {
         // All libraries share one timeout.
-        let library = describe(db, source, Limits { elapsed: limits.elapsed + started.elapsed(), ..limits })?;
+        let library = describe(source, Limits { elapsed: limits.elapsed + started.elapsed(), ..limits })?;
         db.keep(
             library.bytes as usize + library.functions.iter().map(|it| size_of_val(it) + it.name.len()).sum::<usize>(),
         )?;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, read, rows};
 use crate::{
-    data::{Db, Failure, Layout, Result},
+    data::{Db, Failure, Result},
     error,
     resp::Reply,
     script::{Digest, FunctionInfo, SOURCE_BYTES_MAX, ScriptFlags},
@@ -56,16 +56,16 @@ pub(super) struct Function {
 }
 
 /// Returns whether a row can exist. Names come from clients, and the store rejects very long keys.
-fn can_exist(db: &Db<'_>, name: &[u8]) -> bool {
-    db.settings().layout == Layout::Versioned && name.len() <= NAME_BYTES_MAX
+fn can_exist(name: &[u8]) -> bool {
+    name.len() <= NAME_BYTES_MAX
 }
 
 pub(super) fn function(db: &mut Db<'_>, name: &[u8]) -> Result<Option<Function>> {
-    if can_exist(db, name) { read(db, FUNCTIONS, &name.to_ascii_lowercase()) } else { Ok(None) }
+    if can_exist(name) { read(db, FUNCTIONS, &name.to_ascii_lowercase()) } else { Ok(None) }
 }
 
 pub(super) fn library(db: &mut Db<'_>, name: &[u8]) -> Result<Option<Library>> {
-    if can_exist(db, name) { read(db, LIBRARIES, name) } else { Ok(None) }
+    if can_exist(name) { read(db, LIBRARIES, name) } else { Ok(None) }
 }
 
 /// Returns a library's source code. The procedure must have read the row for the library or one of its functions.
@@ -83,7 +83,7 @@ pub(super) fn all(db: &mut Db<'_>) -> Result<Vec<Library>> {
 
 impl Totals {
     pub(super) fn read(db: &mut Db<'_>) -> Result<Totals> {
-        Ok(if can_exist(db, b"") { read(db, TOTALS, b"")?.unwrap_or_default() } else { Totals::default() })
+        Ok(if can_exist(b"") { read(db, TOTALS, b"")?.unwrap_or_default() } else { Totals::default() })
     }
 
     /// Changes the totals, and with them the version.

@@ -7,8 +7,7 @@
 //! | `b`, digest | Its source code |
 //! | `q`, queue, position | Its digest |
 //!
-//! A script stays in the node's local cache if its command cannot write, if the quota leaves no room for it, or if the
-//! cluster does not have format 9 yet.
+//! A script stays in the node's local cache if its command cannot write, or if the quota leaves no room for it.
 
 use bytes::Bytes;
 use coracle_kv::{Error, KeyRange, procedure::Margin};
@@ -16,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, read, rows};
 use crate::{
-    data::{Db, Failure, Layout, Result},
+    data::{Db, Failure, Result},
     resp::Reply,
     script::{Digest, Owner, Scripts},
 };
@@ -92,11 +91,8 @@ impl Script {
     }
 }
 
-/// Reads replicated rows. Returns `None` if there can be none, or if the store hides them from the user.
+/// Reads replicated rows. Returns `None` if the store hides them from the user.
 fn replicated<T>(db: &mut Db<'_>, read: impl FnOnce(&mut Db<'_>) -> Result<T>) -> Result<Option<T>> {
-    if db.settings().layout == Layout::First {
-        return Ok(None);
-    }
     match read(db) {
         Err(Failure::Store(Error::PermissionDenied(_))) => Ok(None),
         result => result.map(Some),

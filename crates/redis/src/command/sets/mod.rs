@@ -10,7 +10,7 @@ use coracle_kv::Expiry;
 use super::{Arguments, Keys, Outcome, Spec, lists::NOT_POSITIVE};
 use crate::{
     cpu,
-    data::{Collection, Db, Kind, Layout, Result},
+    data::{Collection, Db, Kind, Result},
     error, number,
     resp::Reply,
 };
@@ -163,10 +163,7 @@ fn spop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         if count.is_some() && members.len() as u64 == set.len(db)? {
             // An empty replacement deletes the key without a write for each member.
             set = Collection::create(db, Kind::Set, key)?;
-        } else if count.is_some()
-            && db.settings().layout == Layout::Versioned
-            && members.iter().map(|member| 8 + member.len()).sum::<usize>() > POPPED_BYTES_MAX
-        {
+        } else if count.is_some() && members.iter().map(|member| 8 + member.len()).sum::<usize>() > POPPED_BYTES_MAX {
             let expiry = db.expiry(key)?;
             let popped = HashSet::<&Bytes>::from_iter(&members);
             let rest = self::members(db, &set, (&[], false))?;

@@ -76,7 +76,7 @@ pub(super) fn xgroup(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             if existing.is_some() {
                 return fail("BUSYGROUP Consumer Group name already exists");
             }
-            let mut group = stream.create_group(db, name)?;
+            let mut group = stream.create_group(name);
             group.set_position(last_id, entries_read);
             db.notify(b't', "xgroup-create", key);
             group.save(db, stream).map(|()| Reply::OK)

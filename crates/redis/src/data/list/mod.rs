@@ -13,7 +13,7 @@ use coracle_kv::{Expiry, KeyRange, internal::index_range};
 
 pub(crate) use self::position::suffix;
 use super::{
-    Collection, Db, Failure, Kind, Layout, Result, Scan, eager_len_max,
+    Collection, Db, Failure, Kind, Result, Scan, eager_len_max,
     placement::ELEMENT,
     rank_index::{self, Change, Index, SKIP_MAX},
 };
@@ -226,7 +226,7 @@ impl List {
 
     /// Keeps only the elements with these indexes.
     pub(crate) fn trim(&mut self, db: &mut Db<'_>, kept: Range<u64>) -> Result<()> {
-        if kept.is_empty() && self.len > eager_len_max() && db.settings().layout == Layout::Versioned {
+        if kept.is_empty() && self.len > eager_len_max() {
             return self.rebuild(db, &[]);
         }
         // Removing the right end leaves the indexes as they are.
@@ -251,7 +251,7 @@ impl List {
         if is_large && self.collection.remove_range(db, ELEMENT, KeyRange::new(rows.clone()))? {
             self.resize(self.first, rest);
             Index::open(db, &self.collection)?.map_or(Ok(()), |index| index.prune(db, &rows))?;
-        } else if List::should_rebuild(db, count, kept) {
+        } else if List::should_rebuild(count, kept) {
             return Ok(false);
         } else if self.last.is_some() {
             let mut scan = self.scan(db, removed, end)?;
@@ -313,16 +313,16 @@ impl List {
         match &pieces[..] {
             [] => self.trim(db, 0..0),
             [Piece::Kept(run)] => self.trim(db, run.clone()),
-            _ if List::should_rebuild(db, rows.len() as u64, self.len - rows.len() as u64) => self.rebuild(db, &pieces),
+            _ if List::should_rebuild(rows.len() as u64, self.len - rows.len() as u64) => self.rebuild(db, &pieces),
             _ if self.allow_gaps(db)? => rows.into_iter().try_for_each(|(_, row)| self.delete_row(db, row)),
             _ => self.shift(db, &pieces),
         }
     }
 
     /// Returns whether a change is better made by writing a new list with `len` elements, whose rows can be staged in
-    /// earlier entries. In the first layout, a new collection would have the same rows.
-    pub(super) fn should_rebuild(db: &Db<'_>, writes: u64, len: u64) -> bool {
-        db.settings().layout == Layout::Versioned && writes > len.clamp(WRITES.0, WRITES.1)
+    /// earlier entries.
+    pub(super) fn should_rebuild(writes: u64, len: u64) -> bool {
+        writes > len.clamp(WRITES.0, WRITES.1)
     }
 
     /// Copies the pieces to a new collection. The store garbage-collects the old collection in the background.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::data::{
-    Db, Failure, Layout, Result,
+    Db, Failure, Result,
     list::{End, List, Piece, suffix},
 };
 
@@ -26,7 +26,7 @@ impl List {
         let [left, right] = [before, after].map(|pieces| pieces.iter().map(Piece::len).sum::<u64>());
         let len = left + (fixed.end - fixed.start) + right;
         let writes = left + right + self.len().saturating_sub(len);
-        if List::should_rebuild(db, writes, len) {
+        if List::should_rebuild(writes, len) {
             return self.rebuild(db, pieces);
         }
         let mut moved = Vec::new();
@@ -43,7 +43,7 @@ impl List {
             for _ in 0..piece.len() {
                 let (_, element) = scan.next(db)?.ok_or_else(Failure::inconsistent)?;
                 bytes += element.len() as u64;
-                if bytes > CHANGE_BYTES_MAX && db.settings().layout == Layout::Versioned {
+                if bytes > CHANGE_BYTES_MAX {
                     return self.rebuild(db, pieces);
                 }
                 db.keep(size_of::<Bytes>() + element.len())?;

@@ -1,13 +1,13 @@
 //! Collections whose key holds a marker instead of a head.
 //!
 //! A list keeps its positions, and a sorted set its size, in a summary row with the empty suffix. A hash or set has to
-//! be counted. From cluster format 9 on, the first change replaces the marker with a head.
+//! be counted. The first change replaces the marker with a head.
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, collections::ListPositions, procedure::Effect};
+use coracle_kv::collections::ListPositions;
 
 use crate::{
-    data::{Collection, Db, Kind, Result, list},
+    data::{Collection, Db, Kind, Result},
     number,
 };
 
@@ -38,26 +38,5 @@ impl Collection {
 
     pub(in crate::data) fn delete_summary(&self, db: &mut Db<'_>) -> Result<()> {
         if self.has_summary() { self.elements.delete(db, b"") } else { Ok(()) }
-    }
-
-    /// Saves a collection before cluster format 9.
-    pub(in crate::data) fn save_marker(self, db: &mut Db<'_>) -> Result<()> {
-        let is_empty = match self.len {
-            None => self.may_be_empty && self.elements.scan(.., false).take(db, 1)?.is_empty(),
-            Some(len) => len == 0,
-        };
-        if is_empty {
-            return self.remove(db);
-        }
-        let len = self.len.unwrap_or_default();
-        if self.kind() == Kind::List {
-            let first = list::first_position(self.extra());
-            let ends = [first, first.saturating_add_unsigned(len)].map(|end| ListPositions::key(b"", end));
-            self.elements.put(db, b"", ends.concat())?;
-        } else if self.kind() == Kind::SortedSet {
-            self.elements.put(db, b"", len.to_string())?;
-        }
-        let marker = Effect::Put(self.kind().marker(), Expiry::Never);
-        if self.is_created { db.replace(self.key, marker) } else { Ok(()) }
     }
 }

@@ -7,8 +7,7 @@
 //!
 //! The second layout is a special case of the current one, so its collections need no conversion.
 //!
-//! Outside the data layer, `command/first_layout.rs` has the blind writes for format 3, and the sweeper's `!sweep`
-//! converts its collections.
+//! No command creates a marker. The first change to such a collection converts it, and so does the sweeper's `!sweep`.
 
 pub(super) mod dense_list;
 pub(super) mod marker;

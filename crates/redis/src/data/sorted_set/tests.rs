@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use coracle_level::{MemoryKv, store::Kv};
+use coracle_level::{Expiry, MemoryKv, procedure::Effect, store::Kv};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::*;
-use crate::data::{Clock, Layout, LocalSource, Settings, rank_index::Node};
+use crate::data::{Clock, Kind, LocalSource, Settings, keys, rank_index::Node};
 
 const KEY: Bytes = Bytes::from_static(b"z");
 
 type Model = BTreeMap<Bytes, Score>;
 
-fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
+fn with_db(test: impl FnOnce(&mut Db<'_>)) {
     let kv = MemoryKv::new();
     let state = kv.replica().unwrap().state();
     let clock = Clock::default();
     let source = LocalSource { state: &*state, at: None, remote: None };
-    let settings = Settings::new(&source, &clock, layout);
+    let settings = Settings::new(&source, &clock);
     test(&mut Db::new(settings, 0));
 }
 
@@ -88,14 +88,25 @@ fn numbered(numbers: Range<u32>, score: impl Fn(u32) -> Option<u32>) -> Vec<(Byt
     numbers.map(|number| (format!("{number:03}").into(), score(number).map(|it| Score::new(it.into())))).collect()
 }
 
+/// Stores a sorted set as cluster format 3 did: a marker, the element rows and their count, but no index.
+fn write_first_layout(db: &mut Db<'_>, model: &Model) {
+    let prefix = keys::first_layout_prefix(Kind::SortedSet, &KEY);
+    let put = |db: &mut Db<'_>, key: Bytes, value| db.write_row(key, Effect::Put(value, Expiry::Never)).unwrap();
+    put(db, KEY, Kind::SortedSet.marker());
+    put(db, prefix.into(), "0".into());
+    let mut set = SortedSet::open(db, &KEY).unwrap().unwrap();
+    model.iter().for_each(|(name, score)| set.put(db, name, None, *score).unwrap());
+    set.collection.elements().put(db, b"", model.len().to_string()).unwrap();
+}
+
 #[test]
 fn first_write_after_the_upgrade_builds_the_index() {
-    with_db(Layout::First, |db| {
+    with_db(|db| {
         let mut model = Model::new();
         let mut random = fastrand::Rng::with_seed(1);
-        write(db, &mut model, numbered(0..100, |number| Some(number % 7)));
+        model.extend(numbered(0..100, |number| Some(number % 7)).into_iter().map(|(name, it)| (name, it.unwrap())));
+        write_first_layout(db, &model);
         assert_eq!(check(db, &model, &mut random), 0);
-        db.settings.layout = Layout::Versioned;
         write(db, &mut model, []);
         assert!(check(db, &model, &mut random) > 1);
         write(db, &mut model, numbered(1..100, |_| None));
@@ -107,7 +118,7 @@ fn first_write_after_the_upgrade_builds_the_index() {
 fn cost_of_ranks_and_writes_grows_with_the_logarithm() {
     let cost = |len: u32| {
         let mut cost = 0;
-        with_db(Layout::Versioned, |db| {
+        with_db(|db| {
             let mut model = Model::new();
             write(db, &mut model, numbered(0..len, Some));
             let before = db.spent();
@@ -125,7 +136,7 @@ fn cost_of_ranks_and_writes_grows_with_the_logarithm() {
 
 #[test]
 fn long_common_prefixes_fit_into_nodes() {
-    with_db(Layout::Versioned, |db| {
+    with_db(|db| {
         let mut model = Model::new();
         let mut random = fastrand::Rng::with_seed(1);
         for number in 0..40 {
@@ -149,7 +160,7 @@ proptest! {
         scores in prop_oneof![Just(1_u32), Just(5), Just(1000)],
         seed: u64,
     ) {
-        with_db(Layout::Versioned, |db| {
+        with_db(|db| {
             let mut model = Model::new();
             let mut random = fastrand::Rng::with_seed(seed);
             for (first, count, is_put) in commands {

@@ -128,10 +128,10 @@ impl Stream {
     }
 
     /// Creates a group, which must not exist yet.
-    pub(crate) fn create_group(&mut self, db: &Db<'_>, name: &Bytes) -> Result<Group> {
-        let index = self.collection.index_mut(db).ok_or_else(Failure::inconsistent)?;
+    pub(crate) fn create_group(&mut self, name: &Bytes) -> Group {
+        let index = self.collection.index_mut();
         let state = State { last_id: Id::MIN, entries_read: None, pending: 0, consumers: 0 };
-        Ok(Group { index, name: name.clone(), state, stored: None, changed: BTreeMap::new() })
+        Group { index, name: name.clone(), state, stored: None, changed: BTreeMap::new() }
     }
 }
 
