@@ -125,7 +125,7 @@ impl Builder {
     async fn open(self) -> Result<PreparedNode, BuildError> {
         let Builder { mut process, group: settings, mut options, has_store } = self;
         settings.apply_lease_reads(&mut options.replica.raft);
-        options.replica.format_hold = process.store_options.format_hold.or(options.replica.format_hold);
+        options.replica.format_hold = process.format_hold.or(options.replica.format_hold);
         let mut problems = Problems::default();
         options.addresses = problems.check(parse(&process.addresses)).unwrap_or_default();
         options.bind = problems.check(parse(&process.bind)).unwrap_or_default();

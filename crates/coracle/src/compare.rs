@@ -36,8 +36,6 @@ const PAUSE_FACTOR: u32 = 9;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a leader.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to wait for the format switch, which a new cluster makes right after its first election.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for a member's details, without which a verdict may name fewer fields.
 const DETAILS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -203,7 +201,7 @@ impl Node {
     /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
     ///
     /// # Errors
-    /// [`Error::Unsupported`] with an untyped state machine or before cluster format 9 (15 for a typed one),
+    /// [`Error::Unsupported`] with an untyped state machine,
     /// [`Error::Unavailable`] if the request was not committed in time, and [`Error::Closed`] if the node has stopped.
     pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
         if let Some(store) = self.store_to_compare().await? {
@@ -225,15 +223,8 @@ impl Node {
     }
 
     async fn start_group_comparison(&self, trusts_majority: bool) -> Result<Revision> {
-        let format = self.comparison_feed()?.format();
+        self.comparison_feed()?;
         self.require_leader().await?;
-        let started = Instant::now();
-        while self.format() < format {
-            if started.elapsed() >= SWITCH_TIMEOUT {
-                return Err(Error::Unsupported(format!("comparing replicas needs cluster format {format}")));
-            }
-            sleep(BUSY_TICK).await;
-        }
         let failed = |why: &dyn std::fmt::Display| Error::Unavailable(format!("cannot start the comparison: {why}"));
         let proposed =
             timeout(PROPOSAL_TIMEOUT, self.group().propose_unchecked(encode_comparison_start(trusts_majority))).await;

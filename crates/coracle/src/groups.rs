@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{ClusterFormat, GroupId, NodeId};
+use coracle_core::{ClusterFormat, ConfigError, FORMAT_MIN, GroupId, NodeId};
 use coracle_node::{BootstrapMode, DeleteError, GroupOptions, GroupState, ProcessOptions, identify};
 use coracle_transport::Address;
 use parking_lot::Mutex;
@@ -226,6 +226,9 @@ impl GroupsBuilder {
             problems.add(BuildError::NoAddress);
         }
         options.problems().into_iter().for_each(|problem| problems.add(problem));
+        if process.format_hold.is_some_and(|hold| hold.number() < FORMAT_MIN) {
+            problems.add(coracle_node::Configuration::from(ConfigError::FormatHold));
+        }
         if process.transport.is_none() {
             problems.check(process.transport_options.check_certificate(&options.addresses));
         }
@@ -262,7 +265,7 @@ impl GroupsBuilder {
             opening: Arc::new(Semaphore::new(OPENING_MAX)),
             leader_waits: Arc::default(),
             volume: Arc::default(),
-            format_hold: process.store_options.format_hold,
+            format_hold: process.format_hold,
             allows_plaintext: process.allows_plaintext,
         })
     }

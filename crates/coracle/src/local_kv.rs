@@ -2,17 +2,14 @@
 
 use std::{
     fmt,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{ClusterFormat, RejectReason};
+use coracle_core::{FORMAT_MIN, RejectReason};
 use coracle_level::{
     Error, ReadAt, Result, Revision,
     auth::{UserId, Users},
@@ -20,7 +17,7 @@ use coracle_level::{
     machine::{BackupFeed, ChangeFeed, UserFeed},
     procedure::{Leadership, LocalReplica, ProcedureFeed, StateReader},
     store::{
-        Answer, Call, ChangeStream, Kv, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
+        Answer, Call, ChangeStream, Kv, KvExt, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
         ended_watch,
     },
     wire::{Decode, EncodedCall, Query, encode_call, encode_ordered, encode_query_of},
@@ -29,7 +26,7 @@ use coracle_node::{Group, Reply};
 use coracle_replica::{Consistency, RequestError};
 use coracle_storage::SnapshotSource;
 use futures_util::FutureExt;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 
 use crate::{
     internal::probes,
@@ -41,16 +38,6 @@ use crate::{
 /// Suggested backoff after `Busy`: about the time to commit the queued requests.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// Maximum time that a node in a new cluster waits for a newer cluster format. The cluster switches moments after all
-/// members have started.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum log length at which a cluster counts as new. Older clusters can keep their format for a long time, and calls
-/// must not wait for them.
-const NEW_LOG_MAX: u64 = 100;
-
-/// First cluster format with [`Call::After`].
-const ORDER_FORMAT: u32 = ClusterFormat::V0_1_2.number();
-
 /// Number of maximum-size answers that a pipeline may buffer.
 const ANSWERS_MAX: usize = 8;
 
@@ -59,8 +46,6 @@ const ANSWERS_MAX: usize = 8;
 #[derive(Clone)]
 pub struct LocalKv {
     pub(crate) node: Group,
-    /// Time of the first operation that needed a newer cluster format.
-    awaited_since: Arc<OnceLock<Instant>>,
     limits: Limits,
     /// Longest row key that earlier releases accept on this node's storage, if they have a limit.
     compatible_key_bytes_max: Option<usize>,
@@ -71,8 +56,6 @@ pub struct LocalKv {
     procedures: Option<Arc<ProcedureFeed>>,
     /// See [`LocalReplica::procedure_snapshots`].
     holds_for_procedures: bool,
-    /// Whether this node has applied the switch to a cluster format with updates and watches.
-    has_updates: Arc<AtomicBool>,
     pub(crate) users: Option<UserFeed>,
     /// User on whose behalf commands are proposed and snapshots are held.
     pub(crate) user: UserId,
@@ -86,24 +69,20 @@ impl LocalKv {
     /// Must be called within a tokio runtime.
     pub fn new(node: Group, limits: Limits, session_limits: SessionLimits) -> LocalKv {
         let pinned = Arc::new(PinnedRevisions::new(node.clone()));
-        let has_updates = Arc::default();
         let changes = None;
         let backups = None;
         let users = None;
         let user = UserId::PROGRAM;
-        let awaited_since = Arc::default();
         LocalKv {
             compatible_key_bytes_max: compatible_key_bytes_max(&node.status().engine),
             node,
             procedures: None,
             holds_for_procedures: false,
-            awaited_since,
             limits,
             session_limits,
             pinned,
             changes,
             backups,
-            has_updates,
             users,
             user,
         }
@@ -144,8 +123,7 @@ impl LocalKv {
         if let Some(bytes_max) = self.compatible_key_bytes_max {
             long_keys::check(&call, bytes_max, &self.node)?;
         }
-        // Only commands name an author, and looking it up is not free.
-        let author = if call.read_at().is_some() { None } else { self.author() };
+        let author = call.read_at().is_none().then_some(self.user);
         let is_for_procedure = self.holds_for_procedures && matches!(call, Call::Snapshot { .. });
         Ok(match encode_call(call, author, self.user, self.session_limits)? {
             EncodedCall::Query(_, at, decode) if is_for_procedure => {
@@ -156,9 +134,6 @@ impl LocalKv {
     }
 
     fn encode_ordered(&self, previous: u64, write: Call) -> Result<EncodedCall> {
-        if !self.supports_order() {
-            return Err(Error::Unsupported(format!("ordered writes require cluster format {ORDER_FORMAT}")));
-        }
         if let Call::Commit { once: Some(key), .. } | Call::Update { once: Some(key), .. } = write
             && let EncodedCall::Command(command, decode) = self.encode(write)?
         {
@@ -195,57 +170,37 @@ impl LocalKv {
         }
     }
 
-    fn supports_order(&self) -> bool {
-        self.users.as_ref().is_some_and(|users| users.format() >= ORDER_FORMAT)
-    }
-
     /// Returns whether a call needs more than a single command or query.
     fn needs_several_requests(&self, call: &Call) -> bool {
         match call.uncapped() {
             Call::Snapshot { .. } | Call::Release(_) | Call::Lookup { lookup: ReadRequest::Open { .. }, .. } => true,
-            Call::Update { .. } | Call::Lookup { .. } => !self.has_updates.load(Ordering::Relaxed),
+            Call::Lookup { .. } => self.is_state_below_floor(),
             _ => false,
         }
     }
 
-    /// Checks that the cluster format supports updates, so that no older version receives an update in its log.
-    async fn check_updates(&self) -> Result<()> {
-        if !self.has_updates.load(Ordering::Relaxed) {
-            // A linearizable lookup waits until this node has applied a format switch that is already committed.
-            let lookup = ReadRequest::TimesToLive(Vec::new());
-            Box::pin(self.look_up(Call::Lookup { at: ReadAt::Linearizable, lookup })).await?;
+    /// Returns whether the state has yet to reach the format floor, so that it may lack lookups and watches.
+    fn is_state_below_floor(&self) -> bool {
+        self.users.as_ref().is_some_and(|users| users.format() < FORMAT_MIN)
+    }
+
+    /// Waits until the state has reached the format floor, as it has after any linearizable read.
+    pub(crate) async fn reach_floor(&self) -> Result<()> {
+        if self.is_state_below_floor() {
+            Box::pin(self.get_many(ReadAt::Linearizable, Vec::new())).await?;
         }
         Ok(())
     }
 
-    /// Waits before a retry if the cluster is new and may soon switch to the format that an operation needs. Otherwise,
-    /// returns the error.
-    pub(crate) async fn wait_for_switch(&self, error: Error) -> Result<()> {
-        // A restored cluster starts at a high index, but with a single member, which switches right away.
-        let is_new = || self.node.log_end().1.0 <= NEW_LOG_MAX || self.node.status().members.len() == 1;
-        if !matches!(error, Error::Unsupported(_)) || !is_new() {
-            return Err(error);
-        }
-        if self.awaited_since.get_or_init(Instant::now).elapsed() >= SWITCH_TIMEOUT {
-            return Err(error);
-        }
-        tokio::time::sleep(RETRY_AFTER).await;
-        Ok(())
-    }
-
-    /// Executes a lookup. In a new cluster, waits for the format that the lookup requires.
+    /// Executes a lookup. It may be stale, so it waits for the floor only if the state cannot answer it.
     async fn look_up(&self, call: Call) -> Result<Answer> {
-        loop {
+        if self.is_state_below_floor() {
             match self.request(call.clone()).await {
-                Ok(answer) => {
-                    self.has_updates.store(true, Ordering::Relaxed);
-                    return Ok(answer);
-                }
-                // A scan can fall back to a snapshot, so it does not wait.
-                Err(error) if call.hold().is_some() => return Err(error),
-                Err(error) => self.wait_for_switch(error).await?,
+                Err(Error::Unsupported(_)) => self.reach_floor().await?,
+                answer => return answer,
             }
         }
+        self.request(call).await
     }
 
     /// Executes a call that may take a snapshot. It runs in its own task, which releases the snapshot if the caller is
@@ -329,7 +284,7 @@ impl LocalKv {
             RejectReason::NoQuorum => Error::Unavailable("timed out waiting for a quorum".to_owned()),
             RejectReason::Stopped => Error::Closed,
             RejectReason::ChangeInProgress => Error::Unavailable("a membership change is in progress".to_owned()),
-            RejectReason::PeersMissing => Error::Unavailable(reason.to_string()),
+            RejectReason::PeersMissing | RejectReason::FormatTooOld => Error::Unavailable(reason.to_string()),
             RejectReason::Withdrawn => {
                 let why = self.node.withdrawal().map(|why| format!("{why}, so ")).unwrap_or_default();
                 Error::Unavailable(format!("{why}{reason}"))
@@ -346,12 +301,10 @@ impl Kv for LocalKv {
             return self.hold(call, hold).await;
         }
         match *call.uncapped() {
-            Call::Release(revision) => return self.release_snapshot(revision).await,
-            Call::Lookup { .. } => return self.look_up(call).await,
-            Call::Update { .. } => self.check_updates().await?,
-            _ => {}
+            Call::Release(revision) => self.release_snapshot(revision).await,
+            Call::Lookup { .. } => self.look_up(call).await,
+            _ => self.request(call).await,
         }
-        self.request(call).await
     }
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
@@ -376,11 +329,11 @@ impl Kv for LocalKv {
             changes.watch_with_leader(spec, move || node.raft_status().leader.is_some())
         };
         let begin = move || resuming_watch(kv, spec, open);
-        if self.has_updates.load(Ordering::Relaxed) {
+        if !self.is_state_below_floor() {
             return begin();
         }
         let kv = self.clone();
-        let watch = async move { kv.check_updates().await.map_or_else(ended_watch, |()| begin()) };
+        let watch = async move { kv.reach_floor().await.map_or_else(ended_watch, |()| begin()) };
         Box::pin(watch.flatten_stream())
     }
 
@@ -437,7 +390,8 @@ impl LocalReplica for Replica {
     }
 
     async fn wait_for_support(&self) {
-        while !self.state.is_supported() && self.kv.wait_for_switch(Error::Unsupported(String::new())).await.is_ok() {}
+        // The caller's next request fails for the same reason.
+        let _ = self.kv.reach_floor().await;
     }
 }
 
@@ -473,7 +427,7 @@ impl Pipeline for LocalPipeline {
     }
 
     fn supports_order(&self) -> bool {
-        self.kv.supports_order()
+        true
     }
 
     fn submit(&mut self) {

@@ -3,31 +3,15 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use coracle_core::ClusterFormat;
 use coracle_level::{
-    Error, ReadAt, Result,
+    Error, Result,
     auth::{UserCommand, UserId, UserTable, Users},
     machine::UserFeed,
-    store::{Kv, KvExt},
+    store::Kv,
     wire::{decode_administered, encode_user_command},
 };
 
 use crate::LocalKv;
-
-/// First cluster format with users.
-const FORMAT: u32 = ClusterFormat::V0_1_1.number();
-
-impl LocalKv {
-    /// Returns the user to record as a command's author. Commands have no author until this node has applied the switch
-    /// to a format with users. Replicas reject such a command if users exist by then.
-    pub(crate) fn author(&self) -> Option<UserId> {
-        let is_supported = match &self.users {
-            Some(users) => users.is_supported(),
-            None => self.node.format() >= FORMAT,
-        };
-        is_supported.then_some(self.user)
-    }
-}
 
 #[async_trait]
 impl Users for LocalKv {
@@ -46,15 +30,8 @@ impl Users for LocalKv {
     }
 
     async fn administer(&self, command: UserCommand) -> Result<()> {
-        // A linearizable read waits until this node has applied a format switch that is already committed.
-        self.get_many(ReadAt::Linearizable, Vec::new()).await?;
-        while !self.users.as_ref().is_some_and(UserFeed::is_supported) {
-            let why = format!("users require cluster format {FORMAT}; upgrade all members");
-            let error = Error::Unsupported(why);
-            if self.users.is_none() {
-                return Err(error);
-            }
-            self.wait_for_switch(error).await?;
+        if self.users.is_none() {
+            return Err(Error::Unsupported("users are disabled; enable them with LocalKv::with_users".to_owned()));
         }
         decode_administered(&self.written(self.node.propose(encode_user_command(&command)).await)?)
     }

@@ -2,7 +2,6 @@
 
 use std::{path::Path, sync::Arc};
 
-use coracle_core::ClusterFormat;
 use coracle_node::{BootstrapMode, Configuration};
 use coracle_storage::{Store, files::identity};
 #[cfg(feature = "redis")]
@@ -30,8 +29,6 @@ pub struct StoreOptions {
     /// Memory for the `file:` storage page cache and write buffers, in bytes. It is allocated on demand.
     /// Default: 1/32 of the machine's or container's memory, between 32 and 256 MiB.
     pub memory_budget: Option<u64>,
-    /// The held cluster format, whose release must stay able to open the store.
-    pub(crate) format_hold: Option<ClusterFormat>,
     /// Whether the data is only copied elsewhere, which must work on a server that a node would refuse.
     pub(crate) is_for_backup: bool,
 }
@@ -185,7 +182,6 @@ pub(crate) fn compatible_key_bytes_max(engine: &str) -> Option<usize> {
 fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     use coracle_storage_file::{FileOptions, FileStore};
     let budget = options.memory_budget.unwrap_or_else(crate::memory::embedded_budget);
-    let hold = options.format_hold;
     let mut options = FileOptions::default();
     // The log holds about three segments even when it is short, which would be half a small volume.
     let absolute = std::path::absolute(path).unwrap_or_default();
@@ -197,7 +193,7 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
     Ok(Arc::new(match state {
         StateEngine::Disk => {
             let directory = FileStore::create_directory(path)?;
-            let state = DirectoryState::new(directory.clone(), Some(budget), hold)?;
+            let state = DirectoryState::new(directory.clone(), Some(budget))?;
             FileStore::open_in(directory, options, Arc::new(state))?
         }
         StateEngine::Memory => FileStore::open(path, options, memory_store()?)?,

@@ -25,6 +25,7 @@ pub(crate) struct ProcessSettings {
     pub(crate) storage: Option<Result<StorageUrl, StorageUrlError>>,
     pub(crate) store: Option<GivenStore>,
     pub(crate) store_options: StoreOptions,
+    pub(crate) format_hold: Option<coracle_core::ClusterFormat>,
     pub(crate) transport: Option<Arc<dyn Transport>>,
     pub(crate) custom_transport: CustomTransport,
     pub(crate) transport_options: TransportOptions,
@@ -108,18 +109,18 @@ macro_rules! process_setters {
 
         /// Sets storage options that are not part of the URL.
         pub fn store_options(mut self, options: $crate::StoreOptions) -> Self {
-            let format_hold = self.process.store_options.format_hold;
-            self.process.store_options = $crate::StoreOptions { format_hold, ..options };
+            self.process.store_options = options;
             self
         }
 
         /// Keeps the cluster from switching to a later cluster format than `format`, so that every node can roll back
         /// to the previous Coracle release with its data and backups. Pass the number that
-        /// [`Node::format`](crate::Node::format) returns before the upgrade, which is 15 for version 0.1.3.
+        /// [`Node::format`](crate::Node::format) returns before the upgrade, which is at least 15. A lower
+        /// number fails the start.
         ///
         /// Set it on every node. The upgrade becomes final once no member has a hold; until then,
         /// [`Node::upgrade_status`](crate::Node::upgrade_status) lists the features that wait for it. A hold
-        /// never keeps a node from starting or joining, and cannot undo a switch. Default: none.
+        /// never keeps a node from joining, and cannot undo a switch. Default: none.
         ///
         /// ```
         /// # #[tokio::main(flavor = "current_thread")]
@@ -131,7 +132,7 @@ macro_rules! process_setters {
         /// # }
         /// ```
         pub fn hold_format(mut self, format: u32) -> Self {
-            self.process.store_options.format_hold = Some(coracle_core::ClusterFormat::at_most(format));
+            self.process.format_hold = Some(coracle_core::ClusterFormat::at_most(format));
             self
         }
 

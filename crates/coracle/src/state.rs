@@ -4,7 +4,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use coracle_core::{ClusterFormat, GroupId};
+use coracle_core::GroupId;
 use coracle_storage::{
     Durability, KvEngine, KvStore, Result, StorageError,
     files::{Directory, identity},
@@ -35,7 +35,6 @@ pub(crate) struct DirectoryState {
     dir: Directory,
     /// Whether to leave old-format and corrupt data in place.
     is_kept: bool,
-    format_hold: Option<ClusterFormat>,
     options: RedbOptions,
     /// `None` until a group asks for its data.
     engine: Mutex<Option<Arc<dyn KvEngine>>>,
@@ -47,28 +46,18 @@ impl DirectoryState {
     ///
     /// Without sled, this rejects a directory that still needs migrating. Call it before opening the log, which writes
     /// to the directory.
-    pub(crate) fn new(
-        dir: Directory,
-        budget: Option<u64>,
-        format_hold: Option<ClusterFormat>,
-    ) -> std::result::Result<DirectoryState, BuildError> {
+    pub(crate) fn new(dir: Directory, budget: Option<u64>) -> std::result::Result<DirectoryState, BuildError> {
         if cfg!(not(feature = "sled")) && has_sled_data(&dir)? {
             let what = format!("reading the sled data that version 0.1.0 wrote to {}", dir.path().display());
             return Err(BuildError::NotCompiled { what, feature: "sled" });
         }
         let options = budget.map(|bytes| RedbOptions::with_budget(bytes.try_into().unwrap_or(usize::MAX)));
-        Ok(DirectoryState {
-            dir,
-            is_kept: false,
-            format_hold,
-            options: options.unwrap_or_default(),
-            engine: Mutex::default(),
-        })
+        Ok(DirectoryState { dir, is_kept: false, options: options.unwrap_or_default(), engine: Mutex::default() })
     }
 
     /// Returns a stopped node's data, which is neither migrated nor replaced.
     pub(crate) fn of_stopped_node(path: &Path) -> std::result::Result<DirectoryState, BuildError> {
-        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(Directory::by_name(path), None, None)? })
+        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(Directory::by_name(path), None)? })
     }
 
     /// Returns whether a directory has key-value data. A node whose state is in memory has none.
@@ -84,14 +73,6 @@ impl DirectoryState {
     }
 
     fn open(&self) -> Result<Arc<dyn KvEngine>> {
-        // Version 0.1.0 cannot open a migrated directory.
-        if self.format_hold == Some(ClusterFormat::V0_1_0) && has_sled_data(&self.dir)? {
-            match open_kept(&self.dir) {
-                // The migration sets damaged data aside, so that the node can start.
-                Err(StorageError::Damaged { .. }) => {}
-                opened => return opened,
-            }
-        }
         if self.is_kept { open_kept(&self.dir) } else { open(&self.dir, &self.options) }
     }
 }

@@ -109,6 +109,12 @@ pub enum ConfigError {
         /// Highest supported format.
         supported: u32,
     },
+    /// The format hold is below [`FORMAT_MIN`](crate::FORMAT_MIN).
+    #[error(
+        "cannot hold a cluster format below {min}; upgrade the cluster to 0.1.4 first and let it switch, or stop all nodes and start them with a hold of at least {min}",
+        min = crate::FORMAT_MIN
+    )]
+    FormatHold,
     /// The recovered log is inconsistent.
     #[error("the recovered log is inconsistent: {what}")]
     Recovered {

@@ -3,8 +3,11 @@
 /// Highest cluster format that this build supports.
 pub const FORMAT_MAX: u32 = ClusterFormat::V0_2_0.number();
 
-/// First cluster format with hibernation and leader priorities, for drivers of the core. Coracle's own nodes reach it
-/// with [`ClusterFormat::V0_1_2`].
+/// Lowest cluster format at which Coracle's nodes accept requests and admit peers. Data in an earlier format opens and
+/// replays unchanged, and its group then switches with a log entry.
+pub const FORMAT_MIN: u32 = ClusterFormat::V0_1_3.number();
+
+/// First cluster format with hibernation and leader priorities, for other drivers of the core.
 pub const HIBERNATION_FORMAT: u32 = 6;
 
 /// A cluster format, named after the release that introduced it.
@@ -69,6 +72,12 @@ impl ClusterFormat {
     pub fn at_most(number: u32) -> ClusterFormat {
         let mut known = (1..=number.min(FORMAT_MAX)).rev().filter_map(ClusterFormat::of);
         known.find(|format| format.number() <= number).unwrap_or_default()
+    }
+
+    /// Returns the lowest format that a node with support up to `format_max` runs at. That is [`FORMAT_MIN`], except in
+    /// tests that imitate an earlier release.
+    pub const fn floor(format_max: u32) -> u32 {
+        if format_max < FORMAT_MIN { ClusterFormat::V0_1_0.number() } else { FORMAT_MIN }
     }
 
     /// Returns the number that memberships, handshakes and stores record.

@@ -57,7 +57,7 @@ mod types;
 use bugs::Bug;
 pub use config::{Config, ConfigError};
 pub use entry::{DecodeError, Entry, EntryBatch, EntryKind, decode_runs, encode_runs, encoded_len, salvage_run};
-pub use format::{ClusterFormat, FORMAT_MAX, HIBERNATION_FORMAT};
+pub use format::{ClusterFormat, FORMAT_MAX, FORMAT_MIN, HIBERNATION_FORMAT};
 pub use input::{Input, LogRead, Recovered};
 pub use log_time::{DATE_RESOLUTION, LogTime, TIME_RESOLUTION, WallTime};
 pub use membership::{Membership, MembershipChange, NodeRecord, Role as MemberRole};

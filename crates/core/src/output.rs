@@ -211,6 +211,12 @@ pub enum RejectReason {
         "this cluster accepts no writes until a majority of its listed peers are members; add them, or remove the list"
     )]
     PeersMissing,
+    /// As far as this node knows, its group has not reached [`FORMAT_MIN`](crate::FORMAT_MIN).
+    #[error(
+        "waiting for the switch to cluster format {}; upgrade the leader, or remove the members that `coracle status` lists as blocking it",
+        crate::FORMAT_MIN
+    )]
+    FormatTooOld,
 }
 
 /// Reason why a replica has [withdrawn](crate::Raft::withdraw) from its cluster.

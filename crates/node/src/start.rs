@@ -202,7 +202,9 @@ pub(crate) async fn start_group(
 fn log_refusal(error: &StartError) {
     match error {
         StartError::Refused(
-            refusal @ (FoundingRefusal::OtherCluster { .. } | FoundingRefusal::FormerClusterRuns { .. }),
+            refusal @ (FoundingRefusal::OtherCluster { .. }
+            | FoundingRefusal::FormerClusterRuns { .. }
+            | FoundingRefusal::OldMember { .. }),
         ) => {
             tracing::error!(%refusal, "cannot start")
         }

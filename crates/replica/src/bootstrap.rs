@@ -149,6 +149,17 @@ pub enum FoundingRefusal {
         /// ID of that cluster.
         cluster: ClusterId,
     },
+    /// The node's data is below [`FORMAT_MIN`](coracle_core::FORMAT_MIN), and a running member keeps it there.
+    #[error(
+        "cannot upgrade one node at a time from cluster format {format}: member {member} runs 0.1.2 or older, or holds a format below {}; upgrade all nodes to 0.1.4 first and let the cluster switch, or take a backup, stop all nodes and start them with this version",
+        coracle_core::FORMAT_MIN
+    )]
+    OldMember {
+        /// The running member.
+        member: NodeId,
+        /// The cluster format in this node's log.
+        format: u32,
+    },
     /// A peer is configured with a different cluster name.
     #[error("cluster name mismatch: the node at {address} belongs to \"{theirs}\", this node to \"{ours}\"")]
     ClusterName {

@@ -58,7 +58,8 @@ pub struct ReplicaOptions {
     #[doc(hidden)]
     pub format_max: u32,
     /// Keeps the group from switching to a later cluster format than this, so that its members can roll back to an
-    /// earlier release. The replica still follows a switch that has already happened. Default: none.
+    /// earlier release. The replica still follows a switch that has already happened. It must be at least
+    /// [`FORMAT_MIN`](coracle_core::FORMAT_MIN). Default: none.
     pub format_hold: Option<ClusterFormat>,
 }
 
@@ -91,10 +92,10 @@ impl ReplicaOptions {
         self.format_hold.map_or(self.format_max, |hold| hold.number().min(self.format_max))
     }
 
-    /// Checks that no limit is zero. The core checks its own options.
+    /// Checks the limits and the format hold. The core checks its own options.
     ///
     /// # Errors
-    /// Returns an error naming the first limit that is zero.
+    /// Returns an error naming the first limit that is zero, or a hold that is too low.
     pub fn validate(&self) -> Result<(), coracle_core::ConfigError> {
         for (limit, is_zero) in [
             ("snapshot_chunk_bytes", self.snapshot_chunk_bytes == 0),
@@ -109,6 +110,9 @@ impl ReplicaOptions {
             if is_zero {
                 return Err(coracle_core::ConfigError::Zero { limit });
             }
+        }
+        if self.format_hold.is_some_and(|hold| hold.number() < coracle_core::FORMAT_MIN) {
+            return Err(coracle_core::ConfigError::FormatHold);
         }
         Ok(())
     }

@@ -215,7 +215,9 @@ impl Shape {
         let shape = Shape { workloads: workloads::choose(&shape, &mut rng.fork()), ..shape };
         let faults = faults::choose(&shape, rng);
         let may_upgrade = shape.workloads.contains(&Name::Collections);
-        let first_format = may_upgrade.then(|| pick(rng, &[None, Some(3), Some(3), Some(9)])).flatten();
+        // Typed state machines write no commands below the format floor.
+        let oldest = if shape.has_application() || shape.has_service() { 15 } else { 9 };
+        let first_format = may_upgrade.then(|| pick(rng, &[None, Some(oldest), Some(oldest), Some(15)])).flatten();
         let starts_restored =
             profile == Profile::Usual && !shape.has_application() && !shape.has_service() && rng.u8(..8) == 0;
         let shape = Shape { first_format, faults, starts_restored, ..shape };

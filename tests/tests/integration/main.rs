@@ -20,6 +20,7 @@ mod discovery;
 mod extreme_sizes;
 mod failover;
 mod file_damage;
+mod format_floor;
 mod format_hold;
 mod full_disk;
 mod greedy;

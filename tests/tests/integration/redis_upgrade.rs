@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -12,7 +11,9 @@ use std::{
 };
 
 use coracle::level::procedure::{CollectionHead, PACKED};
+use coracle_core::FORMAT_MIN;
 use coracle_tests::{
+    cluster::Cluster,
     release::{Release, V0_1_1, V0_1_3, V0_1_4},
     wait::{eventually, wait_until},
 };
@@ -128,12 +129,22 @@ fn check_jobs(connection: &mut Connection, journals: &[Journal]) {
     assert!(lost.len() <= journals.iter().map(|journal| journal.failed_pops).sum(), "lost jobs: {lost:?}");
 }
 
-/// Upgrades from a release's binary, or without one, from its cluster format.
-fn upgrade_under_queue_traffic(release: Release, program: Option<PathBuf>) {
+/// Restarts all nodes at once with this version.
+fn upgrade_all(cluster: &mut Cluster) {
+    cluster.kill_all();
+    cluster.nodes.iter_mut().for_each(|node| node.program = None);
+    cluster.restart_all();
+}
+
+fn upgrade_under_queue_traffic(release: Release) {
+    let Some(program) = release.binary() else { return };
+    let is_rolling = release.format >= FORMAT_MIN;
     let (mut cluster, addresses) = start(|nodes| {
         for node in nodes {
-            node.program.clone_from(&program);
-            hold(node, release);
+            node.program = Some(program.clone());
+            if is_rolling {
+                hold(node, release);
+            }
         }
     });
     let fill = || fill_idle(&mut connect(&addresses[0])?);
@@ -151,7 +162,11 @@ fn upgrade_under_queue_traffic(release: Release, program: Option<PathBuf>) {
     for node in 0..3 {
         wait_for_progress();
         addresses.iter().for_each(|address| check_idle(address));
-        remove_hold(&mut cluster, node);
+        if is_rolling {
+            remove_hold(&mut cluster, node);
+        } else if node == 0 {
+            upgrade_all(&mut cluster);
+        }
     }
     wait_for_latest_format(&cluster);
     wait_for_progress();
@@ -164,7 +179,7 @@ fn upgrade_under_queue_traffic(release: Release, program: Option<PathBuf>) {
         wait_until(&format!("{key} is converted"), || {
             let head = head().unwrap().unwrap();
             // Only collections that were created in format 15 or later can be packed.
-            CollectionHead::parse(&head).is_some() || (release.format >= V0_1_3.format && head.starts_with(PACKED))
+            CollectionHead::parse(&head).is_some() || (is_rolling && head.starts_with(PACKED))
         });
     }
     for address in &addresses {
@@ -174,18 +189,16 @@ fn upgrade_under_queue_traffic(release: Release, program: Option<PathBuf>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn c26_collections_from_format_3_are_converted_under_queue_traffic() {
-    upgrade_under_queue_traffic(V0_1_1, None);
+async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
+    upgrade_under_queue_traffic(V0_1_1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn c26_collections_from_0_1_3_survive_an_upgrade_under_queue_traffic() {
-    let Some(previous) = V0_1_3.binary() else { return };
-    upgrade_under_queue_traffic(V0_1_3, Some(previous));
+    upgrade_under_queue_traffic(V0_1_3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn c26_collections_from_0_1_4_survive_an_upgrade_under_queue_traffic() {
-    let Some(previous) = V0_1_4.binary() else { return };
-    upgrade_under_queue_traffic(V0_1_4, Some(previous));
+    upgrade_under_queue_traffic(V0_1_4);
 }

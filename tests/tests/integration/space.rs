@@ -4,18 +4,14 @@ use coracle_tests::{
     cli::{CommandOutput, coracle, coracle_with},
     cluster::Cluster,
     http, ports,
-    release::{V0_1_1, V0_1_4},
+    release::V0_1_4,
     scope::skip,
     small_disk::SmallDisk,
     wait::{eventually, eventually_correct},
 };
 use redis::Connection;
 
-use super::{
-    format_hold::{hold, remove_hold},
-    redis_clients,
-    rolling_upgrade::restart_with,
-};
+use super::{redis_clients, rolling_upgrade::restart_with};
 
 const QUOTA: &str = "quota exceeded";
 const LOW_SPACE: &str = "disk reserve";
@@ -86,20 +82,6 @@ fn c30_quota_holds_on_all_ports_and_engines_and_across_restarts() {
     succeeds(&cluster, &["put", "b", "12"]);
     let removed = succeeds(&cluster, &["quota", "remove"]);
     assert_eq!(removed.stdout.trim(), "Data size: 3 B, no quota");
-}
-
-#[test]
-fn c26_data_from_format_3_is_counted_after_the_switch() {
-    let (mut cluster, _) = redis_clients::start(|nodes| hold(&mut nodes[0], V0_1_1));
-    // More keys than the switch itself counts.
-    let lines: String = (1000..2000).map(|key| format!("{{\"key\":\"{key}\",\"value\":\"v\"}}\n")).collect();
-    eventually("the keys are loaded", || {
-        let output = coracle_with(["--endpoints", &cluster.endpoints(), "load"], lines.as_bytes());
-        if output.code == Some(0) { Ok(()) } else { Err(format!("{output:?}")) }
-    });
-    is_refused(&cluster, &["quota", "set", "1GiB"], "not supported");
-    remove_hold(&mut cluster, 0);
-    wait_for_all(&cluster, "data_bytes", 5000);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use coracle_tests::{
     files::wait_until_unlocked,
     http,
     prometheus::Prometheus,
-    release::{V0_1_1, V0_1_4},
+    release::V0_1_4,
     scope::skip,
     wait::{eventually, wait_until},
 };
@@ -107,18 +107,6 @@ fn c29_periodic_comparison_rebuilds_a_diverged_replica_without_an_operator() {
     wait_until("the replicas agree again", || has_agreed(&cluster));
     assert_eq!(rebuilt(&cluster), [1]);
     assert_eq!(cluster.cli(&["get", "a"]).expect(0).stdout, "boat");
-}
-
-#[test]
-fn c26_cluster_in_format_3_starts_no_comparison() {
-    let cluster = Cluster::configured(3, &[], |nodes| {
-        super::format_hold::hold(&mut nodes[2], V0_1_1);
-        nodes[..2].iter_mut().for_each(|node| node.extra.extend(["--verify-interval".into(), "100ms".into()]));
-    });
-    cluster.cli(&["put", "a", "boat"]).expect(0);
-    let refused = cluster.cli(&["verify"]).stderr_has(&["cluster format 9"]);
-    assert_ne!(refused.code, Some(0));
-    assert_eq!(cluster.status(0)["comparison"], Value::Null);
 }
 
 #[test]

@@ -12,10 +12,9 @@ use std::{
 
 use coracle_core::{GroupId, RejectReason};
 use coracle_level::{
-    Error, ReadAt, Result,
+    Error, Result,
     internal::SizeFeed,
     machine::DataSize,
-    store::KvExt,
     wire::{decode_administered, encode_quota, growth},
 };
 use coracle_node::{DiskReserve, DiskUsage, RequestError, StartOptions};
@@ -137,7 +136,7 @@ impl Node {
         self.parts.space.directory.as_deref()
     }
 
-    /// Returns this node's data size and the quota. Returns `None` before cluster format 9, or with a custom state
+    /// Returns this node's data size and the quota. Returns `None` while old data is being upgraded, or with a custom state
     /// machine.
     pub fn data_size(&self) -> Option<DataSize> {
         self.key_value_node().parts.space.data_size()
@@ -178,17 +177,11 @@ impl Node {
     /// size deletes nothing.
     ///
     /// # Errors
-    /// Returns [`Error::Unsupported`] before cluster format 9, or with a custom state machine. Otherwise fails like a
-    /// write.
+    /// Returns [`Error::Unsupported`] with a custom state machine. Otherwise fails like a write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
-        let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
+        let unsupported = || Error::Unsupported("a quota needs the key-value store".to_owned());
         let store = self.key_value_node();
-        let kv = store.parts.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
-        // A linearizable read waits until this node has applied a format switch that is already committed.
-        kv.get_many(ReadAt::Linearizable, Vec::new()).await?;
-        while self.data_size().is_none() {
-            kv.wait_for_switch(unsupported("cluster format 9, which starts once all members support it")).await?;
-        }
+        let kv = store.parts.local.as_ref().ok_or_else(unsupported)?;
         decode_administered(&kv.written(store.propose(encode_quota(bytes)).await)?)
     }
 

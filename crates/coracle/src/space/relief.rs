@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{ClusterFormat, Time};
+use coracle_core::Time;
 use coracle_level::{
     auth::UserId,
     history::HistoryCommand,
@@ -60,19 +60,13 @@ async fn shrink_history(node: WeakGroup, mut room: watch::Receiver<u64>, bytes: 
         if history_bytes < limit(1 << 20, 64 << 10) || !is_urgent && Instant::now() < not_before {
             continue;
         }
-        if node.format() >= ClusterFormat::V0_1_3.number() {
-            tracing::warn!(
-                room_bytes,
-                history_bytes,
-                "most disks are near their reserve; compacting the history early"
-            );
-            let command = HistoryCommand::Shrink { bytes_max };
-            let command = encode_update_of(Some(UserId::PROGRAM), &WriteRequest::History(command), None);
-            probes::HISTORY_SHRINK.widen();
-            // The next measurement causes another attempt.
-            let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;
-            not_before = Instant::now() + PAUSE;
-        }
+        tracing::warn!(room_bytes, history_bytes, "most disks are near their reserve; compacting the history early");
+        let command = HistoryCommand::Shrink { bytes_max };
+        let command = encode_update_of(Some(UserId::PROGRAM), &WriteRequest::History(command), None);
+        probes::HISTORY_SHRINK.widen();
+        // The next measurement causes another attempt.
+        let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;
+        not_before = Instant::now() + PAUSE;
     }
 }
 

@@ -14,7 +14,7 @@ use super::TypedError;
 
 /// Backoff before retrying a command whose session was full: about the time to commit the earlier commands.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(20);
-pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum and cluster format 15; upgrade or remove members that run 0.1.2 or are lost";
+pub(super) const UNCONFIRMED: &str = "a skipped entry is not recorded in the log yet, which needs a quorum";
 
 /// The error that the caller receives unless a retry succeeds.
 #[derive(Debug, thiserror::Error)]

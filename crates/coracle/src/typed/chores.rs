@@ -7,7 +7,10 @@ use std::{
 };
 
 use coracle_core::{Index, RejectReason};
-use coracle_level::internal::Backoff;
+use coracle_level::{
+    internal::Backoff,
+    store::{IdempotencyKey, SessionId},
+};
 use coracle_node::{Consistency, Group, RequestError, WeakGroup, internal::snapshot_keeping_log};
 use coracle_typed::{
     internal::{Encoding, Link},
@@ -132,7 +135,7 @@ pub(super) async fn prepare(node: &Group, link: &Link, deadline: &OnceLock<Insta
     if link.initial().is_unused() {
         record_initial_state(node, link).await?;
     }
-    if link.initial().is_new && link.encoding() == Encoding::Lossless {
+    if link.initial().is_new {
         migrate_new_cluster(node, link, *deadline.get_or_init(|| Instant::now() + FIRST_VERSION_WAIT)).await?;
     }
     Ok(())
@@ -156,7 +159,7 @@ async fn migrate_new_cluster(node: &Group, link: &Link, deadline: Instant) -> Re
 fn is_initial_state_due(node: &Group, link: &Link) -> bool {
     let initial = link.initial();
     if initial.is_unused() {
-        // A new cluster is about to switch its format, which saves the snapshot.
+        // Below the format floor, the switch comes first.
         return link.encoding() == Encoding::Lossless;
     }
     initial.is_at_risk(node.raft_status().base_index) || link.initial_entry().is_some()
@@ -164,6 +167,16 @@ fn is_initial_state_due(node: &Group, link: &Link) -> bool {
 
 /// Puts the initial state into the log. If that is not possible, takes a snapshot.
 async fn record_initial_state(node: &Group, link: &Link) -> Result<(), RequestError> {
+    let initial = link.initial();
+    if initial.is_unused() && initial.is_at_risk(node.raft_status().base_index) && link.initial_entry().is_none() {
+        if !node.upgrade_status().is_final() {
+            // A new cluster may be about to switch its format, which saves the snapshot, and a command waits for that. No
+            // session has this ID, so the command changes nothing.
+            let nothing = Command::Touch(IdempotencyKey { session: SessionId(0), sequence: 1, floor: 0 });
+            node.propose_unchecked(nothing.encode()).await?;
+        }
+        catch_up(node).await?;
+    }
     if let Some(entry) = link.initial_entry() {
         match node.propose_unchecked(entry).await {
             Ok(_) => catch_up(node).await?,

@@ -12,7 +12,7 @@ use coracle_level::{
 use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
-    internal::{CHECKED_FORMAT, Encoding, reencode},
+    internal::{Encoding, reencode},
     wire::{CapExtension, Command, Query, Response},
 };
 use parking_lot::Mutex;
@@ -250,17 +250,13 @@ impl Gateway {
         }
     }
 
-    /// Checks the cluster format, and commits the entries that precede this node's first command.
+    /// Commits the entries that precede this node's first command.
     async fn prepare(&self) -> Result<()> {
-        if self.0.is_prepared() && self.0.link.encoding() == Encoding::Lossless {
+        if self.0.is_prepared() {
             return Ok(());
         }
         let options = HandleOptions { deadline: PREPARE_TIMEOUT, ..HandleOptions::default() };
         let failed = |error: TypedError| self.error(error.into());
-        if Box::pin(self.0.settle_encoding(&options)).await.map_err(failed)? == Encoding::Legacy {
-            let why = format!("remote requests need cluster format {CHECKED_FORMAT}; upgrade all members");
-            return Err(Error::Unsupported(why));
-        }
         Box::pin(self.0.prepare(&options)).await.map_err(failed)
     }
 

@@ -8,7 +8,7 @@ use coracle_level::{HandleOptions, internal::AttemptError};
 use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
-    internal::{CHECKED_FORMAT, Encoding},
+    internal::Encoding,
     wire::{Command, Query, Response},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -33,13 +33,6 @@ pub struct TypedHandle<M> {
     options: HandleOptions,
     consistency: Consistency,
     machine: PhantomData<fn() -> M>,
-}
-
-/// A command that has passed an encode and decode round trip, in each encoding that the cluster may need.
-struct Payloads {
-    lossless: Result<Vec<u8>, String>,
-    /// `None` once the cluster has checked commands.
-    legacy: Option<Result<Vec<u8>, String>>,
 }
 
 impl<M: Protocol> TypedHandle<M> {
@@ -71,37 +64,34 @@ impl<M: Protocol> TypedHandle<M> {
     /// the other cases.
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let version = M::required_version(&command);
-        let payloads = self.encode(&command);
+        let payload = Self::encode(&command);
         async move {
-            let (encoding, response) = match payloads {
-                Payloads { lossless: Ok(ref payload), legacy: None }
-                    if self.client.is_prepared() && self.client.link.has_reached(version) =>
-                {
-                    (Encoding::Lossless, self.client.propose(version, Encoding::Lossless, payload, &self.options).await)
-                }
+            let payload = payload?;
+            let response = if self.client.is_prepared() && self.client.link.has_reached(version) {
+                self.client.propose(version, &payload, &self.options).await
+            } else {
                 // Boxing keeps the future small, because every call moves it.
-                payloads => Box::pin(self.propose_during_upgrade(version, payloads)).await?,
+                Box::pin(self.propose_during_upgrade(version, &payload)).await?
             };
-            decode_reply(encoding, version, &response.map_err(|error| self.client.error(error))?)
+            decode_reply(Encoding::Lossless, version, &response.map_err(|error| self.client.error(error))?)
         }
     }
 
-    /// Proposes the node's first command, or one whose encoding or version the cluster may not accept yet.
+    /// Proposes the node's first command, or one whose version the cluster may not accept yet.
     async fn propose_during_upgrade(
         &self,
         version: u32,
-        payloads: Payloads,
-    ) -> Result<(Encoding, Result<Bytes, FailedAttempt>), TypedError> {
+        payload: &[u8],
+    ) -> Result<Result<Bytes, FailedAttempt>, TypedError> {
         let start = Instant::now();
-        let (encoding, payload) = self.choose(payloads).await?;
-        self.client.prepare(&self.options_since(start)).await?;
-        let mut response = self.client.propose(version, encoding, &payload, &self.options_since(start)).await;
+        self.client.prepare(&self.options).await?;
+        let mut response = self.client.propose(version, payload, &self.options_since(start)).await;
         if response.as_ref().is_ok_and(|it| matches!(Response::decode(it), Some(Response::Unsupported { .. })))
             && let Some(options) = self.wait_for_version(version, start).await
         {
-            response = self.client.propose(version, encoding, &payload, &options).await;
+            response = self.client.propose(version, payload, &options).await;
         }
-        Ok((encoding, response))
+        Ok(response)
     }
 
     /// Replicates a command in a single attempt and without a session, which is cheaper than
@@ -118,9 +108,10 @@ impl<M: Protocol> TypedHandle<M> {
         command: M::Command,
     ) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let version = M::required_version(&command);
-        let payloads = self.encode(&command);
+        let payload = Self::encode(&command);
         async move {
-            let (encoding, payload) = self.choose(payloads).await?;
+            let payload = payload?;
+            let encoding = Encoding::Lossless;
             let link = &self.client.link;
             if !self.client.is_prepared() && (link.supported() > 1 || link.initial().is_unused()) {
                 Box::pin(self.client.prepare(&self.options)).await?;
@@ -134,22 +125,9 @@ impl<M: Protocol> TypedHandle<M> {
     }
 
     /// Encodes a command eagerly, because it need not be `Send`.
-    fn encode(&self, command: &M::Command) -> Payloads {
-        let legacy =
-            (self.client.link.encoding() == Encoding::Legacy).then(|| Encoding::Legacy.encode_checked(command));
-        Payloads { lossless: Encoding::Lossless.encode_checked(command), legacy }
-    }
-
-    async fn choose(&self, Payloads { lossless, legacy }: Payloads) -> Result<(Encoding, Vec<u8>), TypedError> {
-        let unserializable = |why| TypedError::Codec(format!("cannot serialize the command: {why}"));
-        if let Some(legacy) = legacy.filter(|legacy| legacy.is_ok() || lossless.is_ok())
-            && Box::pin(self.client.settle_encoding(&self.options)).await? == Encoding::Legacy
-        {
-            let too_early =
-                |why| format!("{why}; upgrade all members, because it needs cluster format {CHECKED_FORMAT}");
-            return Ok((Encoding::Legacy, legacy.map_err(too_early).map_err(unserializable)?));
-        }
-        Ok((Encoding::Lossless, lossless.map_err(unserializable)?))
+    fn encode(command: &M::Command) -> Result<Vec<u8>, TypedError> {
+        let encoded = Encoding::Lossless.encode_checked(command);
+        encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))
     }
 
     /// Returns the options with the remaining timeout.
@@ -202,8 +180,7 @@ impl<M: Protocol> TypedHandle<M> {
             let start = Instant::now();
             // The caller's query changes nothing, whatever has happened to these entries.
             let unavailable = |error| FailedAttempt::from(error).ignoring_effect().error;
-            self.client.settle_encoding(&self.options).await.map_err(unavailable)?;
-            self.client.prepare(&self.options_since(start)).await.map_err(unavailable)?;
+            self.client.prepare(&self.options).await.map_err(unavailable)?;
             self.with_timeout(self.options_since(start).deadline).ask(query, self.consistency).await
         })
         .await

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::{Groups, MemoryNetwork, Node, StoreOptions, core::FORMAT_MAX, testing::TestCluster};
+use coracle::{Groups, MemoryNetwork, Node, core::FORMAT_MAX, testing::TestCluster};
 use tokio::time::sleep;
 
 const HELD: u32 = 15;
@@ -51,9 +51,9 @@ async fn c26_late_hold_keeps_no_node_from_starting_or_joining() {
 
 #[tokio::test]
 async fn c26_new_node_starts_with_the_latest_format_within_its_hold() {
-    for (hold, expected) in [(0, 1), (8, 3), (14, 9), (HELD, HELD), (u32::MAX, FORMAT_MAX)] {
+    for (hold, expected) in [(HELD, HELD), (18, HELD), (u32::MAX, FORMAT_MAX)] {
         let builder = Node::builder().address("/memory/1").network(&MemoryNetwork::new()).storage("memory:");
-        let node = builder.hold_format(hold).store_options(StoreOptions::default()).build().await.unwrap();
+        let node = builder.hold_format(hold).build().await.unwrap();
         node.db().put("key", "value").await.unwrap();
         assert_eq!((node.format(), node.group().store_format().await.unwrap()), (expected, expected), "{hold}");
     }

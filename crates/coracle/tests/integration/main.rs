@@ -10,6 +10,7 @@ mod common;
 mod conformance;
 mod damaged_state;
 mod examples;
+mod format_floor;
 mod format_hold;
 mod groups;
 mod guards;

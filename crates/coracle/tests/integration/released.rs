@@ -51,17 +51,6 @@ async fn directories_of_the_first_release_open_repeatedly() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn c26_hold_postpones_the_migration() {
-    let (_folder, data) = unpack("file");
-    let url = format!("file:{}", data.display());
-    let node = Node::builder().address("/memory/7199").storage(&url).hold_format(1).build().await.unwrap();
-    assert_eq!(node.db().increment("visits", 1).await.unwrap(), 4);
-    node.shutdown().await;
-    assert_eq!(first_line_of_engine(&data), "engine = file");
-    check("/memory/7199", &url, 1).await;
-}
-
 /// A backup before an upgrade must not prevent the way back.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_nodes_of_the_first_release_are_backups_and_keep_their_version() {

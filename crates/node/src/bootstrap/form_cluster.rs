@@ -101,11 +101,10 @@ pub(super) fn ask(
 }
 
 /// Returns the first entry's data and membership for a cluster that this node bootstraps.
-pub(super) fn first_entry(state: &BootstrapState, mut membership: Membership) -> (Bytes, Membership) {
-    if membership.nodes.len() == 1 {
-        // A multi-node cluster upgrades later, once its members have reported their supported formats.
-        membership = membership.with_format(state.formats.target());
-    }
+pub(super) fn first_entry(state: &BootstrapState, membership: Membership) -> (Bytes, Membership) {
+    // A multi-node cluster upgrades later, once its members have reported their supported formats.
+    let format = if membership.nodes.len() == 1 { state.formats.target() } else { state.formats.floor() };
+    let membership = membership.with_format(format);
     tracing::info!(cluster = %membership.cluster, nodes = membership.nodes.len(), "bootstrapped a new cluster");
     (membership.encode(), membership)
 }

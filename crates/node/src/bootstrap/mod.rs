@@ -22,12 +22,14 @@
 //!
 //! Later starts restore the state from the log (`persist`) and bootstrap nothing. A node that bootstrapped its cluster
 //! refuses to start if it is configured to join another, and `rivals` keeps an only member from running beside a
-//! listed peer's cluster. `cluster::bootstrap_state` tracks progress and answers other nodes in the meantime. On the
+//! listed peer's cluster. `floor` keeps a node from running beside members that are too old.
+//! `cluster::bootstrap_state` tracks progress and answers other nodes in the meantime. On the
 //! member side, `invite` implements the operator's calls and the leader's invitations to unresponsive members, and
 //! `join_requests` handles nodes that ask to join. `moved` handles nodes that come back with their data at new
 //! addresses, `readdress` those that keep one of them, and `replace` those that come back without their data.
 
 mod find_cluster;
+mod floor;
 mod form_cluster;
 pub(crate) mod invite;
 mod join_cluster;
@@ -122,8 +124,10 @@ pub(crate) async fn bootstrap(
             state.withdrawal.get_or_init(|| Withdrawal::Contradicted { leader });
         }
         state.set_membership(restored.membership);
+        state.set_format(restored.latest.format);
         state.set_peers(records(&restored.latest));
         state.bootstrap.complete(restored.cluster, restored.first);
+        floor::check(state, &*process.transport, &restored.latest).await?;
         return Ok(if restored.is_successor && start.replace_wiped {
             StartKind::Successor
         } else {
@@ -283,6 +287,7 @@ async fn complete_formation(
         .blocking(move |resources| Ok(persist::persist_first_entry(resources, &own, &data, cluster, machine, stored)?))
         .await?;
     state.lone.bootstrapped(origin, state.own());
+    state.set_format(membership.format);
     state.set_peers(records(membership));
     state.bootstrap.complete(cluster, Some(first));
     Ok(())

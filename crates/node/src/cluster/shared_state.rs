@@ -45,6 +45,8 @@ pub(crate) struct SharedNodeState {
     pub(crate) addresses: AddressUpdates,
     pub(crate) bootstrap: BootstrapState,
     pub(crate) connections: Connections,
+    /// The peers whose handshakes the start is waiting for.
+    pub(crate) greeted: watch::Sender<BTreeSet<NodeId>>,
     /// The event loop of the group's companion obeys this too.
     pub(crate) lone: Arc<LoneCluster>,
     pub(crate) observers: Arc<ObserverList>,
@@ -157,6 +159,7 @@ impl SharedNodeState {
             addresses: AddressUpdates::default(),
             bootstrap: BootstrapState::new(own, machine, cluster, formats),
             connections: Connections::default(),
+            greeted: watch::Sender::default(),
             lone: Arc::default(),
             observers,
             member_requests: MemberRequests::default(),
@@ -232,21 +235,33 @@ impl SharedNodeState {
         self.state.lock().peer_formats.clone()
     }
 
-    /// Records the cluster formats that an admitted process supports, and refuses the process if a newer format
-    /// is in effect. Returns whether a peer's format has changed.
+    /// Records the cluster formats that an admitted process supports. Refuses the process if it lacks the floor or the
+    /// format in effect, or would hold the group below the floor. Returns whether a peer's format has changed.
     pub(crate) fn admit_version(&self, theirs: &GroupHello, formats: FormatSupport) -> Result<bool, Refusal> {
+        let peer = theirs.node;
         let mut state = self.state.lock();
-        let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&theirs.node));
-        let has_changed = is_peer && state.peer_formats.insert(theirs.node, formats) != Some(formats);
-        let format = formats.max;
-        let in_force = state.format;
-        if format >= in_force {
+        let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&peer));
+        let has_changed = is_peer && state.peer_formats.insert(peer, formats) != Some(formats);
+        let floor = self.bootstrap.formats.floor();
+        // A hold that has come too late has no effect, and a joining node does not know the format yet.
+        let is_hold_effective = is_peer && state.format < floor && state.membership != MembershipState::Joining;
+        let format = if is_hold_effective { formats.target() } else { formats.max };
+        let required = state.format.max(floor);
+        drop(state);
+        self.end_greeting(peer);
+        if format >= required {
             return Ok(has_changed);
         }
-        if has_changed {
-            tracing::warn!(peer = %theirs.node, format, in_force, "rejected a peer that does not support the cluster format; upgrade that peer");
+        if has_changed && format < floor {
+            tracing::warn!(%peer, format, required, "rejected a peer that runs 0.1.2 or older, or holds such a format; restart it with this version and without that hold");
+        } else if has_changed {
+            tracing::warn!(%peer, format, required, "rejected a peer that does not support the cluster format; upgrade that peer");
         }
-        Err(Refusal::unsupported_format(in_force, format))
+        Err(Refusal::unsupported_format(required, format))
+    }
+
+    fn end_greeting(&self, peer: NodeId) {
+        self.greeted.send_if_modified(|greeted| greeted.remove(&peer));
     }
 
     /// Records whether a peer has announced the carrier for side messages.
@@ -290,7 +305,7 @@ impl SharedNodeState {
             return Err(Refusal::Copied { node });
         }
         match self.peer(node) {
-            // Version 0.1.0 announces no addresses.
+            // A transport need not pass the addresses on.
             Some(record) if node != own.id && !process.addresses.is_empty() => self.moves.admit(&record, process),
             _ => Ok(()),
         }
@@ -320,6 +335,7 @@ impl SharedNodeState {
 
     /// Records that the connection to `peer` was lost or could not be established.
     pub(crate) fn peer_lost(&self, peer: NodeId) {
+        self.end_greeting(peer);
         if self.connections.lost(peer) {
             self.observers.publish(Detail::Changes, || Observation::PeerDisconnected { peer });
         }
@@ -515,8 +531,8 @@ mod tests {
         assert_eq!(state.admit_boot(&own, process(9, 1)), Err(Refusal::Copied { node: NodeId(1) }));
         assert_eq!(state.admit_boot(&peer, process(9, 2)), Ok(()));
         assert_eq!(state.admit_boot(&peer, process(9, 7)), Err(Refusal::Moved { node: NodeId(2) }));
-        let first_version = Announced { boot_nonce: 9, addresses: Vec::new() };
-        assert_eq!(state.admit_boot(&peer, first_version), Ok(()));
+        let unannounced = Announced { boot_nonce: 9, addresses: Vec::new() };
+        assert_eq!(state.admit_boot(&peer, unannounced), Ok(()));
     }
 
     #[test]
@@ -525,16 +541,26 @@ mod tests {
         let up_to = |max| FormatSupport { max, hold: None };
         let peer = hello(2, Some(5));
         let other = hello(3, Some(5));
-        assert_eq!((state.admit_version(&peer, up_to(2)), state.admit_version(&peer, up_to(2))), (Ok(true), Ok(false)));
-        assert_eq!(
-            (state.admit_version(&peer, up_to(1)), state.admit_version(&other, up_to(2))),
-            (Ok(true), Ok(false))
-        );
-        assert_eq!(state.peer_formats(), [(NodeId(2), up_to(1))].into());
-        state.set_format(2);
-        assert_eq!(state.admit_version(&peer, up_to(1)), Err(Refusal::unsupported_format(2, 1)));
-        assert_eq!(state.admit_version(&peer, up_to(2)), Ok(true));
-        assert_eq!(state.admit_version(&peer, FormatSupport { max: 2, hold: Some(1) }), Ok(true), "a late hold");
+        assert_eq!([(); 2].map(|()| state.admit_version(&peer, up_to(19))), [Ok(true), Ok(false)]);
+        assert_eq!(state.admit_version(&peer, up_to(15)), Ok(true));
+        assert_eq!(state.admit_version(&other, up_to(19)), Ok(false));
+        assert_eq!(state.peer_formats(), [(NodeId(2), up_to(15))].into());
+        state.set_format(19);
+        assert_eq!(state.admit_version(&peer, up_to(15)), Err(Refusal::unsupported_format(19, 15)));
+        assert_eq!(state.admit_version(&peer, up_to(19)), Ok(true));
+        assert_eq!(state.admit_version(&peer, FormatSupport { max: 19, hold: Some(1) }), Ok(true), "a late hold");
+    }
+
+    #[test]
+    fn c26_a_peer_that_would_keep_the_group_below_the_floor_is_refused() {
+        let state = member();
+        state.set_format(9);
+        let admit = |max, hold| state.admit_version(&hello(2, Some(5)), FormatSupport { max, hold }).map(drop);
+        assert_eq!(admit(9, None), Err(Refusal::unsupported_format(15, 9)));
+        assert_eq!(admit(19, Some(9)), Err(Refusal::unsupported_format(15, 9)));
+        assert_eq!((admit(15, None), admit(19, Some(15))), (Ok(()), Ok(())));
+        state.set_membership(MembershipState::Joining);
+        assert_eq!((admit(19, Some(9)), admit(9, None).is_err()), (Ok(()), true));
     }
 
     #[test]

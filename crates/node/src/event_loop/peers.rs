@@ -1,6 +1,6 @@
 //! Keeps the transport's peers and the node's membership state in sync with the log.
 
-use coracle_core::{ClusterFormat, MemberRole, NodeId, NodeRecord, Status, Time};
+use coracle_core::{MemberRole, NodeId, NodeRecord, Status, Time};
 use coracle_transport::{Address, Peer, Transport};
 
 use crate::{
@@ -98,16 +98,11 @@ impl EventLoop {
         let status = self.replica.status();
         for member in self.state.take_unconfirmed_rejections() {
             let question = MemberQuestion { group: self.state.group(), cluster: status.membership.cluster, member };
-            // Version 0.1.0 does not answer it.
-            let question = (status.format() > ClusterFormat::V0_1_0.number()).then_some(question);
             let state = self.state.clone();
             let transport = self.transport.clone();
             let inbox = self.inbox.clone();
             tokio::spawn(async move {
-                let is_member = match question {
-                    Some(question) => answers_as_member(&state, &*transport, question).await,
-                    None => true,
-                };
+                let is_member = answers_as_member(&state, &*transport, question).await;
                 state.settle_rejection(member, is_member);
                 inbox.push_control(Control::Rejected);
             });

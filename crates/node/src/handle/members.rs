@@ -103,8 +103,7 @@ impl Group {
     /// Other members are polled, using a new connection each time.
     ///
     /// # Errors
-    /// Returns [`AppliedError::TimedOut`] if the member does not apply the entry in time, does not respond, or runs
-    /// version 0.1.0.
+    /// Returns [`AppliedError::TimedOut`] if the member does not apply the entry in time, or does not respond.
     pub async fn wait_until_applied(
         &self,
         member: NodeId,
@@ -266,8 +265,7 @@ impl Group {
     /// instead.
     ///
     /// # Errors
-    /// Returns [`MetadataError::TimedOut`] if there is no leader, or if the leader runs version 0.1.0. The node keeps
-    /// retrying until the next call.
+    /// Returns [`MetadataError::TimedOut`] if there is no leader. The node keeps retrying until the next call.
     pub async fn set_metadata(&self, metadata: impl Into<Bytes>, deadline: Duration) -> Result<(), MetadataError> {
         let metadata = metadata.into();
         check(&metadata)?;

@@ -6,10 +6,8 @@ use coracle_storage::StorageError;
 use crate::handle::Group;
 
 /// The features that each cluster format enables, as operators know them.
-const FEATURES: [(ClusterFormat, &[&str]); 5] = [
-    (ClusterFormat::V0_1_1, &["transactions", "expiry", "leases", "watches", "users"]),
-    (ClusterFormat::V0_1_2, &["MVCC history", "quotas", "Lua scripts", "replica comparisons", "page checksums"]),
-    (ClusterFormat::V0_1_3, &["checked typed commands", "unlimited range deletes", "packed Redis collections"]),
+const FEATURES: [(ClusterFormat, &[&str]); 3] = [
+    (ClusterFormat::V0_1_3, &["all writes and linearizable reads"]),
     (
         ClusterFormat::V0_1_4,
         &[

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId, Withdrawal};
+use coracle_core::{FORMAT_MAX, FORMAT_MIN, GroupId, Message, NodeId, Withdrawal};
 use coracle_replica::{Completion, Input};
 use coracle_storage::StorageError;
 use coracle_transport::{
@@ -223,6 +223,9 @@ impl GroupHost {
     /// Admits a process by its cluster formats, and records how side messages reach it.
     fn admit_version(&self, theirs: &GroupHello, formats: FormatSupport, has_carrier: bool) -> Result<(), Refusal> {
         if let Some(neighbors) = self.process_group(theirs.group) {
+            if formats.max < FORMAT_MIN {
+                return Err(Refusal::unsupported_format(FORMAT_MIN, formats.max));
+            }
             neighbors.set_carrier(theirs.node, has_carrier);
             return Ok(());
         }

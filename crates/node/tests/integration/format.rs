@@ -3,21 +3,21 @@
 use crate::common;
 use std::sync::Arc;
 
-use coracle_core::{ConfigError, Event, FORMAT_MAX};
+use coracle_core::{ConfigError, Event, FORMAT_MAX, FORMAT_MIN, Incarnation, NodeId};
 use coracle_node::{
     BootstrapMode, Configuration, Detail, Group, JoinRefusal, NodeEvent, NodeOptions, StartError, StopReason,
 };
-use coracle_storage::Store;
+use coracle_storage::{Identity, Store};
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
 
 use self::common::{DiskStore, cluster, cluster_with, options, start, stores};
 
-/// Returns the options of a version that only supports format 1.
+/// Returns the options of a version that only supports the floor.
 fn earlier(at: u64, of: u64) -> NodeOptions {
     let mut options = options(at, of);
-    options.replica.format_max = 1;
+    options.replica.format_max = FORMAT_MIN;
     options
 }
 
@@ -34,14 +34,17 @@ async fn restart(network: &MemoryNetwork, store: &Arc<DiskStore>, node: Group, o
 #[tokio::test(flavor = "multi_thread")]
 async fn c26_a_cluster_switches_its_format_when_its_last_node_is_upgraded() {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
-    let mut nodes = cluster_with(&network, &stores, |options| options.replica.format_max = 1).await;
+    let mut nodes = cluster_with(&network, &stores, |options| options.replica.format_max = FORMAT_MIN).await;
     // The last of these restarts goes back to the earlier version, which is possible before the switch.
     for (at, options) in [(1, options(1, 3)), (2, options(2, 3)), (2, earlier(2, 3))] {
         let node = nodes.remove(at - 1);
         nodes.insert(at - 1, restart(&network, &stores[at - 1], node, options).await);
         nodes[2].propose("1").await.unwrap();
     }
-    assert!(nodes.iter().all(|node| node.format() == 1) && stores.iter().all(|store| format_of(store) == 1));
+    assert!(
+        nodes.iter().all(|node| node.format() == FORMAT_MIN)
+            && stores.iter().all(|store| format_of(store) == FORMAT_MIN)
+    );
 
     let mut events = nodes[0].observe(Detail::Changes);
     for at in [2, 3] {
@@ -66,7 +69,7 @@ async fn c26_a_cluster_switches_its_format_when_its_last_node_is_upgraded() {
         let Err(StartError::Configuration(Configuration::Replica(error))) = refused else {
             panic!("expected a refusal")
         };
-        assert_eq!(error, ConfigError::Format { format: FORMAT_MAX, supported: 1 });
+        assert_eq!(error, ConfigError::Format { format: FORMAT_MAX, supported: FORMAT_MIN });
     }
 }
 
@@ -85,7 +88,7 @@ async fn c26_nodes_without_the_clusters_format_cannot_join() {
         panic!("expected a refusal")
     };
     let JoinRefusal::Membership { why } = &refusal else { panic!("{refusal}") };
-    assert!(why.contains(&format!("supports cluster format 1, but the cluster requires {FORMAT_MAX}")), "{why}");
+    assert!(why.contains(&format!("supports cluster format 15, but the cluster requires {FORMAT_MAX}")), "{why}");
     let mut new = options(3, 1);
     new.founding = old.founding;
     let joined = start(&network, &stores[2], new).await.unwrap();
@@ -102,10 +105,37 @@ async fn c26_a_new_cluster_switches_at_once() {
     until("every node has the latest format", || nodes.iter().all(|node| node.format() == FORMAT_MAX)).await;
 }
 
+/// A bootstrap peer of 0.1.3 or 0.1.4 creates such an entry.
+#[tokio::test(flavor = "multi_thread")]
+async fn c26_first_entry_in_format_1_is_copied_and_the_cluster_switches() {
+    let (network, stores) = (MemoryNetwork::new(), stores(2));
+    let mut first = options(1, 2);
+    first.replica.format_max = 1;
+    // Only the node with the lowest ID creates the entry.
+    for (store, id) in stores.iter().zip(1..) {
+        let identity = Identity {
+            node: NodeId(id),
+            incarnation: Incarnation(id),
+            cluster_name: "test".to_owned(),
+            engine: store.engine().to_owned(),
+            clusters: Default::default(),
+            format: 1,
+        };
+        store.set_identity(&identity).unwrap();
+    }
+    let started = tokio::try_join!(start(&network, &stores[0], first), start(&network, &stores[1], options(2, 2)));
+    let (old, new) = started.unwrap();
+    assert_eq!(new.format(), 1);
+    let _upgraded = restart(&network, &stores[0], old, options(1, 2)).await;
+    until("the cluster has the latest format", || new.format() == FORMAT_MAX).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn c26_a_single_node_of_an_earlier_version_switches_after_its_upgrade() {
     let (network, store) = (MemoryNetwork::new(), stores(1).remove(0));
-    let node = start(&network, &store, earlier(1, 1)).await.unwrap();
+    let mut first = options(1, 1);
+    first.replica.format_max = 1;
+    let node = start(&network, &store, first).await.unwrap();
     node.propose("1").await.unwrap();
     assert_eq!((node.format(), format_of(&store)), (1, 1));
     let node = restart(&network, &store, node, options(1, 1)).await;

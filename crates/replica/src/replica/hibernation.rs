@@ -60,7 +60,7 @@ impl Replica {
     /// Sets this replica's leader priority, which is 0 by default and is not persisted.
     ///
     /// A leader transfers leadership to the voter with the highest priority above its own, once that voter is healthy,
-    /// up to date, and has been responsive for two maximum election timeouts. Priorities require cluster format 9.
+    /// up to date, and has been responsive for two maximum election timeouts.
     pub fn set_leader_priority(&mut self, now: Time, priority: u8) {
         self.now = self.now.max(now);
         self.raft.set_leader_priority(self.now, priority);

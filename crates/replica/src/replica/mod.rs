@@ -189,7 +189,7 @@ impl Replica {
             sending: Sending::default(),
             pinned: pinned::Pinned::default(),
             receiving: Receiving::default(),
-            formats: Formats::new(options.format_target()),
+            formats: Formats::new(&options),
             times,
             observers: prompt_expiry::Observers::default(),
             wall: wall_time::WallTimes::default(),
@@ -506,6 +506,7 @@ impl Replica {
     /// Returns the reason for rejecting a request that found no leader in time.
     fn no_leader_reason(&self) -> RejectReason {
         match self.raft.leader() {
+            Some(_) if self.is_known_below_floor() => RejectReason::FormatTooOld,
             Some(leader) => RejectReason::NotLeader { leader: Some(leader) },
             None if self.raft.is_full() => RejectReason::NoSpace,
             None => RejectReason::NoQuorum,

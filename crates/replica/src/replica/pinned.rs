@@ -1,6 +1,6 @@
 //! The states that a leader keeps pinned for snapshot transfers, and the snapshot files that they make unnecessary.
 
-use coracle_core::{ClusterFormat, Index, SnapshotMeta, Time};
+use coracle_core::{SnapshotMeta, Time};
 
 use super::Replica;
 use crate::{Effect, SnapshotStreams, internal::probes, streams::PRUNE_PEER};
@@ -76,7 +76,6 @@ impl Replica {
         if newest.last_included_index < self.compaction.base_index
             && self.compaction.is_durable
             && self.pinned.streams.as_ref().is_some_and(SnapshotStreams::can_receive)
-            && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number()
             && !self.receiving.is_storing()
             && self.has_other_voters()
         {

@@ -7,7 +7,7 @@ use coracle_core::{
     Forwarded, Index, Input as RaftInput, NodeId, Outcome, ProposalId, RejectReason, Term, Time, internal::Bug,
 };
 
-use super::{Replica, reserve};
+use super::Replica;
 use crate::{
     Effect, ReplicaOptions, Reply, RequestError, RequestId,
     forwarded::ForwardedCommand,
@@ -148,15 +148,16 @@ impl Replica {
         if self.raft.is_transferring() || self.is_format_switch_near() {
             return;
         }
-        if self.raft.is_leader() {
-            self.propose_waiting();
-        } else {
+        if !self.raft.is_leader() {
             while let Some((forwarded, command)) = self.proposals.forwarded.pop_front() {
                 self.requests.release(command.len());
                 self.complete_forwarded(forwarded, Forwarded::NotLeader);
             }
-            self.forward_waiting();
         }
+        if self.is_below_floor() {
+            return;
+        }
+        if self.raft.is_leader() { self.propose_waiting() } else { self.forward_waiting() }
     }
 
     fn propose_waiting(&mut self) {
@@ -265,10 +266,7 @@ impl Replica {
                     Err(RequestError::Rejected(RejectReason::Busy | RejectReason::NoSpace)) => Forwarded::Busy,
                     Err(RequestError::Rejected(_)) => Forwarded::NotLeader,
                     // `Forwarded` cannot gain a variant. No command has index 0, so that stands for the refusal.
-                    Err(RequestError::LowSpace) if self.raft.format_at(self.raft.commit_index()) >= reserve::FORMAT => {
-                        Forwarded::Applied { index: Index::ZERO, reply: Bytes::new() }
-                    }
-                    Err(RequestError::LowSpace) => Forwarded::Busy,
+                    Err(RequestError::LowSpace) => Forwarded::Applied { index: Index::ZERO, reply: Bytes::new() },
                     Err(_) => Forwarded::Unknown,
                 },
             ),

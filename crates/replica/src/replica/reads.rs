@@ -114,6 +114,9 @@ impl Replica {
         if self.reads.waiting.is_empty() || self.reads.retry_at.is_some() || self.leadership.leader.is_none() {
             return;
         }
+        if self.is_known_below_floor() {
+            return;
+        }
         self.note_reader();
         let mut first = ReadId(self.reads.in_core.next());
         let mut count = 0;

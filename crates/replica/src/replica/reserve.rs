@@ -8,8 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{
-    Body, ClusterFormat, EntryBatch, EntryKind, FreeSpace, Index, NodeId, Persist, RejectReason, SideMessage, Term,
-    Time,
+    Body, EntryBatch, EntryKind, FreeSpace, Index, NodeId, Persist, RejectReason, SideMessage, Term, Time,
 };
 use coracle_storage::{Growth, internal::DiskRoom};
 
@@ -29,8 +28,6 @@ const QUORUM_AGE_MAX: Duration = Duration::from_millis(100);
 /// Size below which a tight disk does not lower the log's limit. A slightly slow follower would need a snapshot
 /// otherwise.
 const LOG_BYTES_MIN: u64 = 8 << 20;
-/// First cluster format in which all members understand the refusal of a forwarded command.
-pub(super) const FORMAT: u32 = ClusterFormat::V0_1_2.number();
 
 /// This replica's knowledge of the members' disks.
 #[derive(Debug, Default)]
@@ -117,7 +114,7 @@ impl Replica {
         }
         let membership = self.raft.membership_at(Index::MAX).1;
         let own = self.options.raft.id;
-        let may_give_up = membership.has_majority_without(own) && membership.format >= ClusterFormat::V0_1_3.number();
+        let may_give_up = membership.has_majority_without(own);
         let entries = write.entries.iter().flat_map(EntryBatch::entries);
         let growing = entries
             .filter(|entry| may_give_up && entry.kind == EntryKind::Command && classify(&entry.data) == Growth::Any);
@@ -142,7 +139,6 @@ impl Replica {
     pub(super) fn is_outgrown(&self, member: NodeId) -> bool {
         self.reserve.rooms.get(&member).is_some_and(|(room, _)| room.growth.bytes == 0)
             && self.majority_room() != Some(0)
-            && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number()
     }
 
     /// Returns whether writing this much would take this node into its reserve.
@@ -218,7 +214,7 @@ impl Replica {
         // A message may leave only after its term is durable (C5).
         let leader = self.raft.leader().filter(|leader| *leader != own && self.durable_term.term == term);
         let (Some(leader), Some(&(room, _))) = (leader, self.reserve.rooms.get(&own)) else { return };
-        let has_margin = bytes == 0 && self.raft.format_at(Index::MAX) >= ClusterFormat::V0_1_3.number();
+        let has_margin = bytes == 0;
         let reported = |room: Room| if has_margin { room.margin } else { room.growth };
         let is_current = |(last, at): (Room, Time)| {
             let [before, now] = [last, room].map(reported);

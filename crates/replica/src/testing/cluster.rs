@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    Base, Body, Config, Entry, EntryBatch, FORMAT_MAX, GroupId, Index, LogTime, Membership, Message, NodeId, Persist,
-    Rng, Time,
+    Base, Body, Config, Entry, EntryBatch, FORMAT_MAX, FORMAT_MIN, GroupId, Index, LogTime, Membership, Message,
+    NodeId, Persist, Rng, Time,
 };
 
 use coracle_storage::{LoadedState, LogBatch, LogStore, StateMachine};
@@ -80,7 +80,7 @@ pub(crate) struct Cluster {
     pub(crate) cut: BTreeSet<(NodeId, NodeId)>,
     /// Nodes whose disks are full.
     pub(crate) full: BTreeSet<NodeId>,
-    build: Build,
+    pub(crate) build: Build,
     last_request: u64,
     /// Reply to each request. A second reply is a failure.
     replies: BTreeMap<RequestId, Result<Reply, RequestError>>,
@@ -92,7 +92,16 @@ impl Cluster {
     /// Creates the nodes 1 to `count`, which are all voters. As after a real bootstrap, only a single node begins with
     /// the latest cluster format.
     pub(crate) fn new(count: u64, is_durable: bool, seed: u64, configure: fn(&mut ReplicaOptions)) -> Cluster {
-        let format = if count == 1 { FORMAT_MAX } else { 1 };
+        let format = if count == 1 { FORMAT_MAX } else { FORMAT_MIN };
+        Cluster::of_lists(count, is_durable, format, seed, configure)
+    }
+
+    /// Creates durable nodes whose log begins with this cluster format.
+    pub(crate) fn with_format(count: u64, format: u32, seed: u64, configure: fn(&mut ReplicaOptions)) -> Cluster {
+        Cluster::of_lists(count, true, format, seed, configure)
+    }
+
+    fn of_lists(count: u64, is_durable: bool, format: u32, seed: u64, configure: fn(&mut ReplicaOptions)) -> Cluster {
         let open = |disk| -> Box<dyn StateMachine> { Box::new(List::new(disk)) };
         Cluster::with_build(
             count,

@@ -238,6 +238,7 @@ fn refusal_code(refusal: &FoundingRefusal) -> Code {
         | FoundingRefusal::ListsDisagree { .. }
         | FoundingRefusal::OtherCluster { .. }
         | FoundingRefusal::FormerClusterRuns { .. }
+        | FoundingRefusal::OldMember { .. }
         | FoundingRefusal::StateMachine { .. } => Code::Configuration,
         _ => Code::Refused,
     }

@@ -167,8 +167,8 @@ pub(crate) struct ServeArgs {
     pub(crate) leader_priority: u8,
     /// Keep the cluster at this format, so that all nodes can roll back to the previous version
     ///
-    /// Pass the cluster format that `coracle status` shows before the upgrade. The upgrade becomes final once every
-    /// member has restarted without this option.
+    /// Pass the cluster format that `coracle status` shows before the upgrade, at least 15. The upgrade becomes final
+    /// once every member has restarted without this option.
     #[arg(long, value_name = "FORMAT")]
     pub(crate) hold_format: Option<u32>,
     /// Enable lease reads, which the leader serves without contacting other nodes

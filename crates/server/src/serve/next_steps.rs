@@ -302,6 +302,10 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
              and start it with empty storage and --join. Check its members first:".to_owned(),
             vec!["coracle members".to_owned()],
         ),
+        FoundingRefusal::OldMember { .. } => (
+            "Start this node with 0.1.4 or its previous version, and check the cluster format:".to_owned(),
+            vec!["coracle status".to_owned()],
+        ),
         FoundingRefusal::Wiped { member } => wiped(args, *member),
         FoundingRefusal::ClusterName { theirs, .. } => cluster_name(args, theirs),
         FoundingRefusal::ListsDisagree { theirs, .. } => (

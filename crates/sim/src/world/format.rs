@@ -3,18 +3,18 @@
 
 use std::sync::Arc;
 
-use coracle_core::{ClusterFormat, FORMAT_MAX, Index, Rng};
+use coracle_core::{ClusterFormat, FORMAT_MAX, FORMAT_MIN, Index, Rng};
 use coracle_storage::SnapshotStore;
 
 use super::{Checked, Shape, World};
 use crate::{Bug, Invariant, Phase, Violation, disk::GROUP};
 
-/// Cluster format of the earlier build, which is that of version 0.1.0.
-const EARLIER: u32 = 1;
+/// Highest cluster format of the earlier build.
+const EARLIER: u32 = FORMAT_MIN;
 
-/// Returns the cluster format in which a group begins.
+/// Returns the cluster format in which a group begins. A group that is upgraded first has to reach the floor.
 pub(super) fn first_format(shape: &Shape) -> u32 {
-    if shape.is_upgraded { EARLIER } else { FORMAT_MAX }
+    if shape.is_upgraded { 1 } else { FORMAT_MAX }
 }
 
 /// Builds of the nodes.
@@ -31,6 +31,7 @@ pub(super) struct Builds {
 
 impl Builds {
     pub(super) fn new(nodes: usize, format: u32, mut rng: Rng) -> Builds {
+        let format = format.max(EARLIER);
         let uses_hold = format == EARLIER && rng.chance(0.25);
         Builds { rng, supported: vec![format; nodes], uses_hold, held: vec![false; nodes] }
     }

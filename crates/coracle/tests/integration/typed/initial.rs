@@ -163,7 +163,7 @@ async fn check_next_release(cluster: &TestCluster, format: u32) {
 
 #[tokio::test(start_paused = true)]
 async fn c20_restarts_new_members_and_fixtures_keep_the_initial_state() {
-    for (format, bytes) in [(19, 0), (15, 0), (9, 0), (19, 1 << 20)] {
+    for (format, bytes) in [(19, 0), (15, 0), (19, 1 << 20)] {
         let cluster = TestCluster::start_with(3, move |_, builder| {
             let first = Tickets { limit: 10, terms: "x".repeat(bytes), ..Tickets::default() };
             in_format(format, builder, Typed::new(first))

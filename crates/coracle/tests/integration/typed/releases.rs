@@ -6,6 +6,7 @@ use coracle::{
     BuildError, Groups, MemoryNetwork, Recovery, StopReason, StoreOptions, prelude::*, testing::TestCluster,
     typed::Index,
 };
+use coracle_typed::{internal::Encoding, wire::Command};
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -223,7 +224,10 @@ async fn c20_undecodable_command_of_an_older_format_needs_the_right_release_or_a
     let cluster = TestCluster::start_with(3, move |index, builder| older(with::<One>(index, builder))).await;
     // Otherwise the snapshot that stores the initial state may include the command.
     cluster.node(1).group().snapshot_for_new_members().await.unwrap();
-    cluster.node(0).typed::<One>().unwrap().propose(First::Deposit { cents: 100 }).await.unwrap();
+    let encoding = Encoding::Legacy;
+    let payload = &encoding.encode_checked(&First::Deposit { cents: 100 }).unwrap();
+    let command = Command::Apply { once: None, version: 1, encoding, payload }.encode();
+    cluster.node(0).group().propose_unchecked(command).await.unwrap();
     cluster.converge().await;
     cluster.stop(1).await;
     cluster.reconfigure(move |index, builder| older(with::<Words>(index, builder)));

@@ -85,10 +85,6 @@ async fn c20_command_that_does_not_decode_again_is_not_proposed() {
     }
     cluster.converge().await;
     assert_eq!(node.status().last_index, before);
-
-    let (_cluster, rules) = list::<Rule>(9).await;
-    let error = rules.propose(Rule::Block { address: [127, 0, 0, 9].into(), note: None }).await.unwrap_err();
-    assert!(error.to_string().contains("upgrade all members"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

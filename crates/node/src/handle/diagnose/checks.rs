@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{ClusterFormat, Index, NodeId};
+use coracle_core::{Index, NodeId};
 use coracle_replica::{Consistency, Input, RequestId, Wire};
 use tokio::{
     task::JoinSet,
@@ -152,8 +152,8 @@ impl Group {
             checks.add_commit(*commit_index, Instant::now());
         }
         let check = checks.members.entry(member).or_default();
-        // Any process answers a ping, and version 0.1.0 answers nothing else.
-        check.is_absent = ping.is_some() && answer.is_none() && self.format() > ClusterFormat::V0_1_0.number();
+        // Any process answers a ping.
+        check.is_absent = ping.is_some() && answer.is_none();
         check.report = answer.and_then(|(_, report)| report);
     }
 

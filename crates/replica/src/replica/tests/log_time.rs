@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{
-    ClusterFormat, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time,
+    ClusterFormat, EntryBatch, EntryKind, FORMAT_MAX, FORMAT_MIN, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time,
 };
 use coracle_storage::{
     Applied, ExpiringKeys, MachineRoles, Result, SnapshotReader, SnapshotSource, StateMachine, Timed,
@@ -214,14 +214,14 @@ fn random_run(seed: u64, format: u32) {
 fn c27_deadline_is_never_early() {
     for seed in 1..=quick_or_full(3, 20) {
         println!("seed {seed}");
-        random_run(seed, 2);
+        random_run(seed, FORMAT_MIN);
         random_run(seed, FORMAT_MAX);
     }
 }
 
 #[test]
 fn c27_idle_group_writes_no_time() {
-    let mut cluster = timers(super::defaults, 2, 1);
+    let mut cluster = timers(super::defaults, FORMAT_MIN, 1);
     let leader = cluster.elect();
     cluster.run_for(100 * SECOND);
     assert_eq!(cluster.log_times(leader), []);
@@ -236,7 +236,7 @@ fn c27_idle_group_writes_no_time() {
 
 #[test]
 fn c27_busy_group_writes_the_time_once_per_resolution() {
-    let mut cluster = timers(super::defaults, 2, 2);
+    let mut cluster = timers(super::defaults, FORMAT_MIN, 2);
     let leader = cluster.elect();
     cluster.run_for(SECOND);
     for _ in 0..1000 {
@@ -275,7 +275,7 @@ fn c27_light_entries_end_timers_within_10_ms_and_stop_when_the_group_is_idle() {
 fn c27_backlog_is_worked_off_with_consecutive_time_entries() {
     for seed in 1..=10 {
         let open = |_| -> Box<dyn StateMachine> { Box::new(Timers { ended_max: Some(1), ..Timers::default() }) };
-        let build = Build { configure: super::defaults, open, clock_offset: |_, _| Duration::ZERO, format: 2 };
+        let build = Build { configure: super::defaults, open, clock_offset: |_, _| Duration::ZERO, format: FORMAT_MIN };
         let mut cluster = Cluster::with_build(3, false, seed, build);
         let leader = cluster.elect();
         cluster.run_for(SECOND);
@@ -314,7 +314,7 @@ fn c27_state_machine_that_does_not_use_the_time_gets_none() {
 
 #[test]
 fn c17_group_stays_awake_until_its_last_deadline() {
-    let mut cluster = timers(small_log, coracle_core::HIBERNATION_FORMAT, 1);
+    let mut cluster = timers(small_log, FORMAT_MIN, 1);
     cluster.enable_hibernation();
     let leader = cluster.elect();
     cluster.run_for(3600 * SECOND);

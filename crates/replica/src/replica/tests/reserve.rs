@@ -11,13 +11,12 @@ const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const AMPLE: u64 = 1 << 40;
 
 /// Starts a cluster, and returns it with its leader and the two followers.
-fn cluster(format: u32) -> (Cluster, [NodeId; 3]) {
+fn cluster() -> (Cluster, [NodeId; 3]) {
     let mut cluster = Cluster::new(3, true, 1, defaults);
     for id in NODES {
         cluster.call(id, |replica| {
             replica.set_growth_check(|command| if command.len() > 8 { Growth::Any } else { Growth::None })
         });
-        NODES.into_iter().filter(|peer| *peer != id).for_each(|peer| cluster.set_peer_format(id, peer, format));
     }
     let leader = cluster.elect();
     cluster.run_for(2 * SECOND);
@@ -50,7 +49,7 @@ impl Cluster {
 
 #[test]
 fn c30_leader_refuses_growth_only_while_no_majority_has_room() {
-    let (mut cluster, [leader, a, b]) = cluster(9);
+    let (mut cluster, [leader, a, b]) = cluster();
     for full in [leader, a] {
         cluster.set_rooms(&[(leader, AMPLE), (a, AMPLE), (b, AMPLE), (full, 0)]);
         assert!(cluster.write(a, 100).is_ok(), "one full node stops nothing");
@@ -83,7 +82,7 @@ fn c30_rejected_commands_use_no_room() {
 
 #[test]
 fn c30_room_of_a_silent_voter_does_not_count() {
-    let (mut cluster, [leader, a, b]) = cluster(9);
+    let (mut cluster, [leader, a, b]) = cluster();
     cluster.set_rooms(&[(leader, AMPLE), (a, 0), (b, AMPLE)]);
     cluster.stop(b);
     cluster.run_for(3 * SECOND);
@@ -92,7 +91,7 @@ fn c30_room_of_a_silent_voter_does_not_count() {
 
 #[test]
 fn c30_writes_cannot_outrun_the_reports() {
-    let (mut cluster, nodes @ [leader, ..]) = cluster(9);
+    let (mut cluster, nodes @ [leader, ..]) = cluster();
     let rooms = nodes.map(|id| (id, 30_000));
     cluster.set_rooms(&rooms);
     assert_eq!(cluster.write(leader, 2 << 20), Err(RequestError::LowSpace));
@@ -106,7 +105,7 @@ fn c30_writes_cannot_outrun_the_reports() {
 
 #[test]
 fn c30_tight_disk_compacts_the_log_early() {
-    let (mut cluster, [leader, ..]) = cluster(9);
+    let (mut cluster, [leader, ..]) = cluster();
     (0..10).for_each(|_| drop(cluster.write(leader, 1 << 20).unwrap()));
     cluster.set_rooms(&[(leader, AMPLE)]);
     assert_eq!(cluster.replica(leader).status().base_index, Index::ZERO);
@@ -129,22 +128,6 @@ fn c30_tight_disk_takes_a_snapshot_that_is_larger_than_the_log() {
 }
 
 #[test]
-fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
-    let (mut cluster, nodes @ [leader, a, _]) = cluster(3);
-    cluster.delivered.clear();
-    cluster.set_rooms(&nodes.map(|id| (id, 0)));
-    // Older versions ignore a reading from a term that has not begun.
-    let sides = cluster.delivered.iter().filter_map(|message| coracle_core::SideMessage::from_body(&message.body));
-    let terms = sides.filter_map(|side| match side.to_body_for(false)? {
-        Body::ProposeResponse { nonce, outcomes, .. } if outcomes.is_empty() => Some(Term(nonce)),
-        _ => None,
-    });
-    assert_eq!(terms.map(|term| term > Term::MAX).collect::<Vec<_>>(), [true; 2]);
-    assert_eq!(cluster.write(leader, 100), Err(RequestError::LowSpace));
-    assert_eq!(cluster.write(a, 100), Err(RequestError::Rejected(RejectReason::Busy)));
-}
-
-#[test]
 fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
     let mut cluster = Cluster::new(1, true, 1, small_log);
     let id = cluster.elect();
@@ -159,7 +142,7 @@ fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
 
 #[test]
 fn c30_small_additions_end_with_the_margin() {
-    let (mut cluster, [leader, a, b]) = cluster(15);
+    let (mut cluster, [leader, a, b]) = cluster();
     let classify = |command: &[u8]| match command.len() {
         9.. => Growth::Any,
         5 => Growth::Small,
@@ -174,7 +157,7 @@ fn c30_small_additions_end_with_the_margin() {
 
 #[test]
 fn c30_one_full_disk_is_no_majority_even_if_another_node_is_silent() {
-    let (mut cluster, [leader, a, b]) = cluster(15);
+    let (mut cluster, [leader, a, b]) = cluster();
     cluster.set_rooms(&[(leader, AMPLE), (a, 0)]);
     assert_eq!(cluster.replica(leader).majority_room(), Some(AMPLE));
     cluster.set_rooms(&[(b, 9)]);
@@ -196,9 +179,6 @@ fn cluster_after_snapshot() -> (Cluster, NodeId) {
         options.log_bytes_max = 1 << 30;
         options.raft.append_bytes_max = 1;
     });
-    for id in NODES {
-        NODES.into_iter().filter(|peer| *peer != id).for_each(|peer| cluster.set_peer_format(id, peer, 15));
-    }
     cluster.stop(FULL);
     let leader = cluster.elect();
     cluster.run_for(2 * SECOND);
