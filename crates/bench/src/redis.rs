@@ -52,7 +52,7 @@ pub struct Options {
     /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
-    /// Also measure this `coracle` binary, such as a build from before your change. For 0.1.1, only SET and GET.
+    /// Also measure this `coracle` binary, such as a build from before your change.
     #[arg(long, value_name = "BINARY", value_parser = cluster::binary)]
     baseline: Option<PathBuf>,
 }

@@ -31,7 +31,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Returns the highest cluster format that the process supports. Version 0.1.0 sends 0 and supports format 1.
+    /// Returns the highest cluster format that the process supports. A 0 stands for format 1.
     pub fn format_max(&self) -> u32 {
         (self.features as u32).max(1)
     }
@@ -81,7 +81,7 @@ const ADDRESSES_MAX: usize = 64;
 
 /// The first message on a connection: the process's hello and its advertised addresses.
 ///
-/// The addresses are a hint for peers whose records are out of date. Version 0.1.0 neither sends nor reads them.
+/// The addresses are a hint for peers whose records are out of date.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "IntroductionFields", into = "IntroductionFields")]
 pub struct Introduction {
@@ -91,7 +91,7 @@ pub struct Introduction {
     pub addresses: Vec<Address>,
 }
 
-/// Wire form of an [`Introduction`]: the fields from version 0.1.0, plus newer fields that it ignores.
+/// Wire form of an [`Introduction`]: the fields of a hello, and the addresses if there are any.
 #[derive(Serialize, Deserialize)]
 struct IntroductionFields {
     version: u32,
@@ -157,7 +157,7 @@ impl Refusal {
     /// `format`.
     ///
     /// Each format after the first is reported as a higher protocol version, because that is the only refusal that
-    /// makes version 0.1.0 tell its operator to upgrade.
+    /// makes every release tell its operator to upgrade.
     pub fn unsupported_format(format: u32, supported: u32) -> Refusal {
         let version = |format: u32| PROTOCOL_VERSION.saturating_add(format - 1);
         Refusal::Version { ours: version(format), theirs: version(supported.max(1)) }

@@ -18,8 +18,7 @@ use crate::ApplyContext;
 ///
 /// Types use their human-readable form. Values that round-trip through `serde_json` also do here, including under
 /// `tag`, `untagged` and `flatten`, and so do `Some(None)`, `Some(Value::Null)` and maps with any keys. If a double
-/// option inside one of those attributes has a `deserialize_with` function, all such options behave as in JSON. These
-/// guarantees do not hold while a member runs Coracle 0.1.2.
+/// option inside one of those attributes has a `deserialize_with` function, all such options behave as in JSON.
 pub trait TypedMachine: Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;

@@ -36,7 +36,7 @@ impl SnapshotSource for CheckedSnapshot {
             loaded.unwrap_or_else(|payload| Err(format!("panicked: {}", panic_message(&*payload)))).map_err(|why| {
                 let name = self.type_name;
                 StorageError::SnapshotRefused(format!(
-                    "{name} cannot load its own snapshot: {why}; nothing is lost: finish upgrading any member that runs Coracle 0.1.2, or else fix its serialization in a new release"
+                    "{name} cannot load its own snapshot: {why}; nothing is lost: fix its serialization in a new release"
                 ))
             })?;
         }

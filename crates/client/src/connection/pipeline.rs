@@ -1,7 +1,7 @@
 //! Batches small calls to a node onto one `Pipeline` stream.
 //!
 //! There are no timers: the first call is sent at once, and calls that arrive in the meantime share the next message.
-//! Large calls, and calls to nodes older than version 0.1.2, become unary requests instead.
+//! Large calls, and calls to nodes that do not serve the stream, become unary requests instead.
 
 mod services;
 #[cfg(test)]

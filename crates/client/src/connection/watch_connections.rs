@@ -1,4 +1,4 @@
-//! Connections for watches that need their own stream: large requests, and nodes older than version 0.1.2.
+//! Connections for watches that need their own stream: large requests, and nodes without the shared one.
 //!
 //! Each watch keeps an HTTP/2 stream open, and a node limits the streams per connection. Other calls would have to wait
 //! for a free stream.

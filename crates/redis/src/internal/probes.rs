@@ -76,7 +76,7 @@ coracle_kv::internal::simulator::declare_probes! {
     MIRROR_READ: Gap;
 
     /// The executor forgets an entry's rows when the leader answers, before its own replica has applied them.
-    /// As in version 0.1.2, a leader without a Redis port also leaves procedures to the followers.
+    /// A leader without a Redis port also leaves procedures to the followers.
     ROWS_RETIRED_ON_ANSWER: Bug;
     /// Rows that are sent ahead of their entry are hidden from the next procedure, on such a follower.
     STAGED_ROWS_HIDDEN: Bug;
