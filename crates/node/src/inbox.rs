@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     mem,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
     task::{Context, Poll, Waker},
 };
 
@@ -167,11 +167,17 @@ pub(crate) struct Inbox {
     /// Number of callers that were sent an outcome, and have not run yet. Until they have, requests do not wake the
     /// event loop, which would otherwise take the first ones alone.
     awaited_callers: AtomicUsize,
+    next_request: AtomicU64,
 }
 
 impl Inbox {
     pub(crate) fn new(limits: InboxLimits) -> Inbox {
-        Inbox { state: Mutex::default(), limits, awaited_callers: AtomicUsize::new(0) }
+        Inbox { state: Mutex::default(), limits, awaited_callers: AtomicUsize::new(0), next_request: AtomicU64::new(0) }
+    }
+
+    /// Returns an ID that no other request to this replica has.
+    pub(crate) fn next_request(&self) -> RequestId {
+        RequestId(self.next_request.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Wakes the event loop, at most once until it takes the items.
@@ -433,6 +439,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::request::Origin;
     use crate::request::{Outcome, Waiter};
 
     const LIMITS: InboxLimits =
@@ -452,9 +459,8 @@ mod tests {
     /// Pushes a proposal, and returns its outcome if it completes immediately.
     fn propose(inbox: &Inbox, len: usize) -> Option<Outcome> {
         let (waiter, mut outcome) = oneshot::channel();
-        let id = RequestId(1);
-        let input = Input::Propose { request: id, command: vec![0; len].into() };
-        inbox.push_requests([Request { id, input, waiter: Waiter::One(waiter) }]);
+        let input = Input::Propose { request: RequestId(1), command: vec![0; len].into() };
+        inbox.push_requests([Request { origin: Origin::Client, input, waiter: Waiter::One(waiter) }]);
         outcome.try_recv().ok()
     }
 
@@ -498,13 +504,12 @@ mod tests {
     fn c21_waiting_requests_are_rejected_when_the_inbox_closes() {
         let inbox = inbox();
         let (waiter, mut outcome) = oneshot::channel();
-        let id = RequestId(1);
-        let input = Input::TakeSnapshot { request: id };
-        inbox.push_requests([Request { id, input, waiter: Waiter::One(waiter) }]);
+        let input = Input::TakeSnapshot { request: RequestId(1) };
+        inbox.push_requests([Request { origin: Origin::Client, input, waiter: Waiter::One(waiter) }]);
         inbox.close();
         assert_eq!(outcome.try_recv().ok(), rejected(RejectReason::Stopped));
         assert_eq!(propose(&inbox, 1), rejected(RejectReason::Stopped));
-        inbox.cancel([id]);
+        inbox.cancel([RequestId(1)]);
         let mut items = Vec::new();
         assert_eq!(inbox.take(&mut items).0, Lifecycle::Closed);
         assert!(items.is_empty());

@@ -10,44 +10,32 @@ use std::{
 };
 
 use coracle_core::RejectReason;
-use coracle_replica::{Input, Reply, RequestError, RequestId};
+use coracle_replica::{Input, Reply, RequestError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-
-/// Marks request IDs as read barriers. Ordinary request IDs never get this high.
-pub(crate) const BARRIER: u64 = 1 << 62;
-
-/// Request ID for recording new addresses and metadata. Only one such request is in flight at a time, and other request
-/// IDs never reach this value.
-pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
-
-/// Like [`RECORD_REQUEST`], for replacing a member.
-pub(crate) const REPLACE_REQUEST: RequestId = RequestId(RECORD_REQUEST.0 + 1);
-
-/// Request ID that makes the state machine load a newer state. Ordinary request IDs never get this high.
-pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
-
-/// Request ID that pins the state for the archive.
-pub(crate) const PIN: RequestId = RequestId(REFRESH.0 + 1);
-
-/// Marks the IDs of queries that a node answers even after it has withdrawn. The replica's own IDs use bit 59.
-pub(crate) const RESCUE: u64 = 1 << 58;
-
-/// Marks the IDs of a diagnosis's reads, which the request metrics leave out.
-pub(crate) const CHECK: u64 = 1 << 57;
-
-/// Returns whether a query is a read barrier, which the state machine does not receive.
-pub(crate) fn is_barrier(request: RequestId) -> bool {
-    request.0 & BARRIER != 0
-}
 
 pub(crate) type Outcome = Result<Reply, RequestError>;
 
 pub(crate) struct Request {
-    pub(crate) id: RequestId,
-    /// An input that carries `id`, and that the replica answers with a reply.
+    pub(crate) origin: Origin,
+    /// An input that the replica answers with a reply. Its ID comes from the node's inbox.
     pub(crate) input: Input,
     pub(crate) waiter: Waiter,
+}
+
+/// The source of a request, as far as the event loop treats it differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// An application, an operator or a joining node.
+    Client,
+    /// A query that the node answers even after it has withdrawn.
+    Rescue,
+    /// A diagnosis's read, which the request metrics leave out.
+    Diagnosis,
+    /// The leader's update of members' addresses and metadata, which is rejected if it is outdated.
+    MemberRecords,
+    /// The leader's replacement of a member, which is rejected if it is outdated.
+    Replacement,
 }
 
 /// Receives a request's outcome.

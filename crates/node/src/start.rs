@@ -1,6 +1,6 @@
 //! Group startup: registration, bootstrap, recovery, and then the event loop.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::sync::Arc;
 
 use coracle_core::{ClusterFormat, ConfigError, Fatal, GroupId, Index};
 use coracle_replica::{Founder, FoundingRefusal, Replica, Start, recover_node};
@@ -345,7 +345,6 @@ impl Starting {
             leadership: event_loop.leadership.subscribe(),
             options,
             stopped,
-            next_request: AtomicU64::new(0),
             command_timeout: start.command_timeout,
             command_check: start.command_check,
             state_time,

@@ -1,14 +1,14 @@
 //! Inputs, completions and effects of a replica.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{
     EntryBatches, Event, Fatal, Index, InstallSnapshot, LogRead, MembershipChange, Message, NodeId, Persist,
     RejectReason, SnapshotMeta, Term, Time, WriteSeq,
 };
-use coracle_storage::Applied;
 pub use coracle_storage::Consistency;
+use coracle_storage::{Applied, Health};
 
 use crate::NoSpace;
 
@@ -36,6 +36,14 @@ pub enum Input {
         request: RequestId,
         /// The query.
         query: Bytes,
+        /// Required consistency level.
+        consistency: Consistency,
+    },
+    /// Like a query, but the state machine is not asked. The reply has no data, and its index tells how far the state
+    /// has applied.
+    Barrier {
+        /// Request ID.
+        request: RequestId,
         /// Required consistency level.
         consistency: Consistency,
     },
@@ -80,6 +88,21 @@ pub enum Input {
     Time,
 }
 
+impl Input {
+    /// Returns the ID if this input is a request, which receives an [`Effect::Reply`].
+    #[inline]
+    pub fn request(&self) -> Option<RequestId> {
+        match *self {
+            Input::Propose { request, .. }
+            | Input::Query { request, .. }
+            | Input::Barrier { request, .. }
+            | Input::ChangeMembership { request, .. }
+            | Input::TakeSnapshot { request } => Some(request),
+            _ => None,
+        }
+    }
+}
+
 /// Result of an effect.
 #[derive(Debug)]
 pub enum Completion {
@@ -98,6 +121,8 @@ pub enum Completion {
         /// Entries, or the reason why there are none.
         result: LogRead,
     },
+    /// [`Effect::ScrubLog`] has completed.
+    LogScrubbed(LogRead),
     /// [`StateEffect::Apply`] has completed.
     Applied {
         /// The state machine's progress.
@@ -105,13 +130,17 @@ pub enum Completion {
         /// One reply for each command, in order.
         replies: Vec<Bytes>,
     },
-    /// [`StateEffect::Query`] has completed.
+    /// [`StateEffect::Query`] or [`StateEffect::Barrier`] has completed.
     Answered {
         /// Request ID.
         request: RequestId,
         /// The answer.
         answer: Bytes,
     },
+    /// [`StateEffect::Check`] has found no damage. After [`Health::MayDiscard`], the state waits for a reset.
+    Checked(Health),
+    /// [`StateEffect::Reset`] has completed.
+    Reset(Box<ResetOutcome>),
     /// [`StateEffect::Flush`] has completed.
     Flushed {
         /// The state machine's progress.
@@ -122,10 +151,15 @@ pub enum Completion {
         /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
-    /// [`StateEffect::TakeSnapshot`] was aborted for lack of space, or the state machine refused it.
+    /// [`StateEffect::TakeSnapshot`] was aborted for lack of space, or because the state was replaced.
     SnapshotNotTaken {
         /// Human-readable reason.
         what: String,
+    },
+    /// The state machine has [refused](coracle_storage::StorageError::SnapshotRefused) a [`StateEffect::TakeSnapshot`].
+    SnapshotRefused {
+        /// Human-readable reason.
+        why: String,
     },
     /// [`Effect::ReadSnapshot`] has completed.
     SnapshotRead {
@@ -138,7 +172,14 @@ pub enum Completion {
         /// The data; `None` if the snapshot no longer exists.
         data: Option<Bytes>,
     },
-    /// [`Effect::ReadSnapshot`] found that the snapshot is damaged. The snapshot was discarded.
+    /// [`Effect::ScrubSnapshot`] has found no damage.
+    SnapshotScrubbed {
+        /// Number of bytes that were read; 0 if the snapshot no longer exists.
+        len: usize,
+    },
+    /// [`Effect::PruneSnapshots`] has completed.
+    SnapshotsPruned,
+    /// [`Effect::ReadSnapshot`] or [`Effect::ScrubSnapshot`] found that the snapshot is damaged, and discarded it.
     SnapshotDamaged {
         /// Snapshot content ID.
         content: u64,
@@ -169,7 +210,7 @@ pub enum Completion {
         applied: Applied,
     },
     /// The state machine has [suspended](coracle_storage::StorageError::Suspended) the replica. Every later
-    /// [`StateEffect`] completes like this too.
+    /// [`StateEffect`] but a barrier completes like this too.
     Suspended {
         /// The cause, and how to fix it.
         reason: String,
@@ -206,6 +247,16 @@ pub enum Effect {
         /// Maximum number of bytes to return.
         bytes_max: usize,
     },
+    /// Read from the log, bypassing caches, to find damage. Completes with [`Completion::LogScrubbed`]. May run while a
+    /// write is in flight.
+    ScrubLog {
+        /// First index.
+        from: Index,
+        /// Last index.
+        to: Index,
+        /// Maximum number of bytes to read.
+        bytes_max: usize,
+    },
     /// Work for the state machine worker.
     State(StateEffect),
     /// Read from a stored snapshot. Completes with [`Completion::SnapshotRead`] or [`Completion::SnapshotDamaged`].
@@ -218,6 +269,22 @@ pub enum Effect {
         offset: u64,
         /// Maximum number of bytes to return.
         len: usize,
+    },
+    /// Read from a stored snapshot, bypassing caches, to find damage. Completes with [`Completion::SnapshotScrubbed`]
+    /// or [`Completion::SnapshotDamaged`].
+    ScrubSnapshot {
+        /// Snapshot content ID.
+        content: u64,
+        /// Offset of the first byte.
+        offset: u64,
+        /// Maximum number of bytes to read.
+        len: usize,
+    },
+    /// Delete the stored snapshots on the snapshot worker, unless a newer one has arrived. Completes with
+    /// [`Completion::SnapshotsPruned`].
+    PruneSnapshots {
+        /// Content ID of the newest snapshot that the replica knows.
+        content: u64,
     },
     /// Store a snapshot chunk. Chunks are stored in arrival order. Completes with [`Completion::SnapshotStored`] or
     /// [`Completion::SnapshotNotStored`].
@@ -267,10 +334,20 @@ pub enum StateEffect {
         /// The query.
         query: Bytes,
     },
+    /// Do nothing, after all earlier work. Completes with an empty [`Completion::Answered`].
+    Barrier {
+        /// Request ID.
+        request: RequestId,
+    },
+    /// Poll the state machine for damage, and let it do its housekeeping. Completes with [`Completion::Checked`].
+    Check,
+    /// Replace a state that is damaged or was given up. Completes with [`Completion::Reset`]. This may block on the
+    /// disk, even if the state machine never does otherwise.
+    Reset(Reset),
     /// Make the state durable. Completes with [`Completion::Flushed`].
     Flush,
     /// Take a snapshot of the current state. Later work may run while the snapshot is being written. Completes with
-    /// [`Completion::SnapshotTaken`] or [`Completion::SnapshotNotTaken`].
+    /// [`Completion::SnapshotTaken`], [`Completion::SnapshotNotTaken`] or [`Completion::SnapshotRefused`].
     TakeSnapshot {
         /// Index, term and membership of the last entry that was submitted before this effect. The worker fills in the
         /// remaining fields.
@@ -281,6 +358,33 @@ pub enum StateEffect {
         /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
+}
+
+/// What a new state can be restored from.
+#[derive(Debug)]
+pub struct Reset {
+    /// Applied indexes from which the local log can continue.
+    pub continuable: RangeInclusive<Index>,
+    /// Whether another voter exists, which could send a snapshot.
+    pub has_peers: bool,
+}
+
+/// Result of a [`StateEffect::Reset`].
+#[derive(Debug)]
+pub enum ResetOutcome {
+    /// A background job still uses the old state.
+    Busy,
+    /// The state was replaced.
+    Done {
+        /// The new state's progress.
+        applied: Applied,
+        /// The snapshot that the new state was restored from, or `None` if it is empty.
+        snapshot: Option<SnapshotMeta>,
+        /// The index that the old state had reached.
+        required: Index,
+    },
+    /// The old state was left in place, for this reason.
+    Refused(String),
 }
 
 /// Result of a successful request.
@@ -345,6 +449,13 @@ impl RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn inputs_and_effects_stay_small() {
+        let sizes = [size_of::<Input>(), size_of::<Effect>(), size_of::<StateEffect>()];
+        let expected = [72, 104, 48];
+        assert!(sizes.iter().zip(expected).all(|(size, max)| *size <= max), "{sizes:?}, expected at most {expected:?}");
+    }
 
     #[test]
     fn only_transient_rejections_are_retryable() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_core::{GroupId, Index, LogRead, Persist, WriteSeq};
 use coracle_storage::{LogBatch, LogStore, StorageError};
 
-use crate::{Completion, internal::probes, replica::SCRUB_READ};
+use crate::{Completion, internal::probes};
 
 /// Writes and reads one group's log. Reads may run concurrently with a write.
 #[derive(Clone)]
@@ -31,23 +31,26 @@ impl LogWorker {
 
     /// Reads the entries `from..=to`: at most `bytes_max`, but at least one entry.
     pub fn read(&self, request: u64, from: Index, to: Index, bytes_max: usize) -> Completion {
+        let read = self.read_entries(from, to, bytes_max);
+        read.map_or_else(|error| failed(&error), |result| Completion::LogRead { request, result })
+    }
+
+    /// Like [`LogWorker::read`], but reads from the device instead of a cache.
+    pub fn scrub(&self, from: Index, to: Index, bytes_max: usize) -> Completion {
+        self.log.evict(self.group, from, to, bytes_max);
+        self.read_entries(from, to, bytes_max).map_or_else(|error| failed(&error), Completion::LogScrubbed)
+    }
+
+    fn read_entries(&self, from: Index, to: Index, bytes_max: usize) -> Result<LogRead, StorageError> {
         probes::LOG_READ_REQUESTED.widen();
-        if request == SCRUB_READ {
-            self.log.evict(self.group, from, to, bytes_max);
-        }
-        match self.log.read(self.group, from, to, bytes_max) {
-            Ok(result) => {
-                probes::LOG_READ_OUTDATED.reach_if(matches!(result, LogRead::Compacted));
-                Completion::LogRead { request, result }
-            }
+        let result = match self.log.read(self.group, from, to, bytes_max) {
             // The log was truncated after this read was requested. The core checks whether that is possible, and asks
             // again if it still needs the entries (C9).
-            Err(StorageError::Invalid(_)) => {
-                probes::LOG_READ_OUTDATED.reach();
-                Completion::LogRead { request, result: LogRead::Compacted }
-            }
-            Err(error) => failed(&error),
-        }
+            Err(StorageError::Invalid(_)) => LogRead::Compacted,
+            result => result?,
+        };
+        probes::LOG_READ_OUTDATED.reach_if(matches!(result, LogRead::Compacted));
+        Ok(result)
     }
 }
 

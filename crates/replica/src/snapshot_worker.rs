@@ -9,9 +9,7 @@ use coracle_storage::{SnapshotReceiver, SnapshotStore, SnapshotWriter, StorageEr
 use crate::{
     Completion, SnapshotStreams,
     internal::probes,
-    replica::SCRUB_PEER,
     state_worker::{damaged, failed, is_no_space},
-    streams::PRUNE_PEER,
 };
 
 /// Reads stored snapshots for peers, and stores received ones.
@@ -20,8 +18,14 @@ pub struct SnapshotWorker {
     streams: SnapshotStreams,
     /// Snapshot that is being received.
     open: Option<Transfer>,
-    /// Snapshot that is being read for each peer.
-    reads: BTreeMap<NodeId, ReadProgress>,
+    /// Snapshot that each reader is reading.
+    reads: BTreeMap<Reader, ReadProgress>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reader {
+    Peer(NodeId),
+    Scrub,
 }
 
 /// A snapshot that is being received.
@@ -33,7 +37,7 @@ struct Transfer {
     writer: Option<Box<dyn SnapshotWriter>>,
 }
 
-/// Verifies a snapshot while it is read for a peer, from its beginning and without gaps.
+/// Verifies a snapshot while it is read from its beginning and without gaps.
 struct ReadProgress {
     meta: SnapshotMeta,
     offset: u64,
@@ -76,60 +80,73 @@ impl SnapshotWorker {
     /// Reads up to `len` bytes at `offset` from the snapshot `content`. The snapshot is verified before the last chunk
     /// is returned, so a peer never receives a complete damaged snapshot.
     pub fn read(&mut self, peer: NodeId, content: u64, offset: u64, len: usize) -> Completion {
-        if peer == PRUNE_PEER {
-            return self.prune(content);
-        }
         probes::SNAPSHOT_CHUNK_READ.widen();
-        if peer == SCRUB_PEER && offset == 0 {
-            self.store.evict(content);
-        } else if peer != SCRUB_PEER
-            && let Some(read) = self.streams.read(peer, content, offset, len)
-        {
+        if let Some(read) = self.streams.read(peer, content, offset, len) {
             return read;
         }
-        let read = self.store.read(content, offset, len).and_then(|data| {
-            if let Some(data) = &data {
-                self.check(peer, content, offset, data)?;
-            }
-            Ok(data)
-        });
-        match read {
+        match self.read_stored(Reader::Peer(peer), content, offset, len) {
             Ok(data) => Completion::SnapshotRead { peer, content, offset, data },
-            Err(error @ StorageError::Damaged { .. }) => self.discard_damaged(content, &error),
-            Err(error) => failed("a stored snapshot", &error),
+            Err(error) => self.read_failed(content, &error),
+        }
+    }
+
+    /// Reads up to `len` bytes at `offset` from the device, and verifies the snapshot `content` at its last chunk.
+    pub fn scrub(&mut self, content: u64, offset: u64, len: usize) -> Completion {
+        probes::SNAPSHOT_CHUNK_READ.widen();
+        if offset == 0 {
+            self.store.evict(content);
+        }
+        match self.read_stored(Reader::Scrub, content, offset, len) {
+            Ok(data) => Completion::SnapshotScrubbed { len: data.map_or(0, |data| data.len()) },
+            Err(error) => self.read_failed(content, &error),
         }
     }
 
     /// Deletes the stored snapshots, unless there is a newer one than `content`.
-    fn prune(&mut self, content: u64) -> Completion {
+    pub fn prune(&mut self, content: u64) -> Completion {
         let is_outdated = |latest: Option<SnapshotMeta>| latest.is_some_and(|latest| latest.content == content);
         let _no_commit = self.streams.store_lock.lock();
         match self.store.latest().and_then(|latest| if is_outdated(latest) { self.store.keep_only(0) } else { Ok(()) })
         {
-            Ok(()) => Completion::SnapshotRead { peer: PRUNE_PEER, content, offset: 0, data: None },
+            Ok(()) => Completion::SnapshotsPruned,
             Err(error) => failed("a stored snapshot", &error),
         }
     }
 
-    /// Verifies what is read for a peer.
-    fn check(&mut self, peer: NodeId, content: u64, offset: u64, data: &Bytes) -> Result<(), StorageError> {
+    /// Reads a chunk from the store, and verifies it.
+    fn read_stored(
+        &mut self,
+        reader: Reader,
+        content: u64,
+        offset: u64,
+        len: usize,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let Some(data) = self.store.read(content, offset, len)? else { return Ok(None) };
         if offset == 0 {
             // Only the newest snapshot has known metadata. An older one is not verified.
-            let known = self.reads.remove(&peer).filter(|it| it.meta.content == content && it.offset < it.meta.size);
+            let known = self.reads.remove(&reader).filter(|it| it.meta.content == content && it.offset < it.meta.size);
             let progress = match known {
                 Some(known) => Some(known),
                 None => self.store.latest()?.filter(|meta| meta.content == content).map(ReadProgress::new),
             };
-            self.reads.extend(progress.map(|progress| (peer, progress)));
+            self.reads.extend(progress.map(|progress| (reader, progress)));
         }
-        let Some(progress) = self.reads.get_mut(&peer).filter(|progress| progress.meta.content == content) else {
-            return Ok(());
+        let Some(progress) = self.reads.get_mut(&reader).filter(|progress| progress.meta.content == content) else {
+            return Ok(Some(data));
         };
         let is_cut = data.is_empty() && offset < progress.meta.size;
-        if is_cut || progress.add_piece(offset, data) { Err(damaged(&*self.store, &progress.meta)) } else { Ok(()) }
+        if is_cut || progress.add_piece(offset, &data) {
+            Err(damaged(&*self.store, &progress.meta))
+        } else {
+            Ok(Some(data))
+        }
     }
 
-    fn discard_damaged(&mut self, content: u64, error: &StorageError) -> Completion {
+    /// Discards the snapshot if it is damaged. Any other error stops the replica.
+    fn read_failed(&mut self, content: u64, error: &StorageError) -> Completion {
+        if !matches!(error, StorageError::Damaged { .. }) {
+            return failed("a stored snapshot", error);
+        }
         self.reads.retain(|_, progress| progress.meta.content != content);
         match self.store.discard(content) {
             Ok(()) => Completion::SnapshotDamaged { content, what: error.to_string() },

@@ -1,8 +1,5 @@
 //! The worker's half of a rebuild (C31): it notices damage or the permission to give up the state (C35), fences off
 //! all work on that state, and replaces it.
-//!
-//! [`StateEffect`] and [`Completion`] cannot get new variants, so checks and resets travel as queries with reserved
-//! IDs. That also orders them with the other work. Their arguments and results are in [`StateHealth`].
 
 use std::{
     ops::RangeInclusive,
@@ -12,20 +9,14 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use coracle_core::{Index, SnapshotMeta};
-use coracle_storage::{Applied, Health, Rebuild, SnapshotStore, StateMachine, StorageError};
+use coracle_storage::{Health, Rebuild, SnapshotStore, StateMachine, StorageError};
 use parking_lot::Mutex;
 
 use crate::{
-    Completion, RequestId, StateEffect, Work,
-    state_worker::{VerifyingReader, failed, has_room_for},
+    Completion, Reset, ResetOutcome, Work,
+    state_worker::{VerifyingReader, has_room_for},
 };
-
-/// Query that polls the state machine for a [`Cause`].
-pub(crate) const CHECK: RequestId = RequestId(1 << 59 | 0xc0);
-/// Query that carries out the pending [`Reset`].
-pub(crate) const RESET: RequestId = RequestId(1 << 59 | 0xc1);
 
 /// A state machine's health, shared between its worker and the replica.
 ///
@@ -36,17 +27,10 @@ pub struct StateHealth(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Mirrors `Exchange::cause`, so that the check before each effect takes no lock.
+    /// Mirrors `cause`, so that the check before each effect takes no lock.
     is_damaged: AtomicBool,
-    exchange: Mutex<Exchange>,
-}
-
-#[derive(Debug, Default)]
-struct Exchange {
     /// The first reason to replace the current state.
-    cause: Option<Cause>,
-    reset: Option<Reset>,
-    outcome: Option<ResetOutcome>,
+    cause: Mutex<Option<Cause>>,
 }
 
 /// The reason to replace a state.
@@ -67,32 +51,7 @@ impl Cause {
     }
 }
 
-/// Request to replace the damaged state.
-#[derive(Debug)]
-pub(crate) struct Reset {
-    /// Applied indexes from which the local log can continue.
-    pub(crate) continuable: RangeInclusive<Index>,
-    /// Whether another voter exists, which could send a snapshot.
-    pub(crate) has_peers: bool,
-}
-
-#[derive(Debug)]
-pub(crate) enum ResetOutcome {
-    /// A background job still uses the damaged state.
-    Busy,
-    /// The new state is empty, or was restored from `snapshot`. The damaged state had reached `required`.
-    Done { applied: Applied, snapshot: Option<SnapshotMeta>, required: Index },
-    /// The damaged state was left in place, for this reason.
-    Refused(String),
-}
-
 impl StateHealth {
-    /// Returns whether this effect replaces a damaged state. Such an effect may block on the disk, even if the state
-    /// machine reports queries as quick.
-    pub fn is_reset(effect: &StateEffect) -> bool {
-        matches!(effect, StateEffect::Query { request: RESET, .. })
-    }
-
     /// Returns whether the state machine has reported recoverable damage, or has given up its state, and has not been
     /// reset since.
     pub fn is_damaged(&self) -> bool {
@@ -100,16 +59,7 @@ impl StateHealth {
     }
 
     pub(crate) fn cause(&self) -> Option<Cause> {
-        self.0.exchange.lock().cause.clone()
-    }
-
-    pub(crate) fn request_reset(&self, reset: Reset) -> StateEffect {
-        self.0.exchange.lock().reset = Some(reset);
-        StateEffect::Query { request: RESET, query: Bytes::new() }
-    }
-
-    pub(crate) fn take_outcome(&self) -> Option<ResetOutcome> {
-        self.0.exchange.lock().outcome.take()
+        self.0.cause.lock().clone()
     }
 
     /// Records the damage if the completion reports any.
@@ -121,8 +71,8 @@ impl StateHealth {
 
     /// Refuses all work on the state until it is reset.
     fn fence(&self, cause: Cause) {
-        let mut exchange = self.0.exchange.lock();
-        exchange.cause.get_or_insert(cause);
+        let mut first = self.0.cause.lock();
+        first.get_or_insert(cause);
         self.0.is_damaged.store(true, Ordering::Release);
     }
 
@@ -168,39 +118,18 @@ impl StateGuard {
         self.is_supported.then_some(&*self.health)
     }
 
-    /// Completes checks and resets, and refuses all other work on a damaged state. Returns `None` if the worker should
-    /// carry out the effect.
-    pub(crate) fn intercept(
-        &mut self,
-        effect: &StateEffect,
-        machine: &mut dyn StateMachine,
-        snapshots: &dyn SnapshotStore,
-    ) -> Option<Completion> {
-        if !self.is_supported {
-            return None;
-        }
-        let answered = |request| Completion::Answered { request, answer: Bytes::new() };
-        match effect {
-            StateEffect::Query { request: RESET, .. } => {
-                self.answer_reset(machine, snapshots);
-                Some(answered(RESET))
-            }
-            StateEffect::Query { request: CHECK, .. } if !self.health.is_damaged() => {
-                let checked = self.check(machine);
-                let completion = checked.map_or_else(|error| failed("the state machine", &error), |()| answered(CHECK));
-                self.health.note(&completion);
-                Some(completion)
-            }
-            _ => self.health.refusal(),
-        }
+    /// Returns the completion for all work but a reset, while the state is damaged or given up.
+    pub(crate) fn refusal(&self) -> Option<Completion> {
+        self.health.refusal()
     }
 
     /// Polls for damage and for the permission to give up the state, and lets it do its housekeeping.
-    fn check(&self, machine: &mut dyn StateMachine) -> Result<(), StorageError> {
-        if machine.maintain()? == Health::MayDiscard {
+    pub(crate) fn check(&self, machine: &mut dyn StateMachine) -> Result<Health, StorageError> {
+        let health = machine.maintain()?;
+        if health == Health::MayDiscard {
             self.health.fence(Cause::NoRoom);
         }
-        Ok(())
+        Ok(health)
     }
 
     /// Looks for damage in the result of an effect.
@@ -227,23 +156,27 @@ impl StateGuard {
         self.is_supported.then(|| JobGuard(self.health.clone()))
     }
 
-    fn answer_reset(&mut self, machine: &mut dyn StateMachine, snapshots: &dyn SnapshotStore) {
-        let Some(reset) = self.health.0.exchange.lock().reset.take() else { return };
-        let outcome = if Arc::strong_count(&self.health) > 1 {
-            ResetOutcome::Busy
-        } else {
-            let refused = |error| ResetOutcome::Refused(format!("cannot replace the state: {error}"));
-            self.reset(&reset, machine, snapshots).unwrap_or_else(refused)
-        };
-        let mut exchange = self.health.0.exchange.lock();
+    /// Replaces the state, unless a background job still uses it.
+    pub(crate) fn reset(
+        &self,
+        reset: &Reset,
+        machine: &mut dyn StateMachine,
+        snapshots: &dyn SnapshotStore,
+    ) -> ResetOutcome {
+        if Arc::strong_count(&self.health) > 1 {
+            return ResetOutcome::Busy;
+        }
+        let refused = |error| ResetOutcome::Refused(format!("cannot replace the state: {error}"));
+        let outcome = self.replace(reset, machine, snapshots).unwrap_or_else(refused);
         if matches!(outcome, ResetOutcome::Done { .. }) {
-            exchange.cause = None;
+            let mut cause = self.health.0.cause.lock();
+            *cause = None;
             self.health.0.is_damaged.store(false, Ordering::Release);
         }
-        exchange.outcome = Some(outcome);
+        outcome
     }
 
-    fn reset(
+    fn replace(
         &self,
         reset: &Reset,
         machine: &mut dyn StateMachine,

@@ -1,4 +1,4 @@
-//! Time (C27), size and refusals of the state machine, which its worker shares with the replica.
+//! Time (C27), size and failure of the state machine, which its worker shares with the replica.
 
 use std::{
     fmt,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_core::LogTime;
-use coracle_storage::{ExpiringKeys, StateMachine, StorageError};
+use coracle_storage::{ExpiringKeys, StateMachine};
 
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
@@ -27,7 +27,6 @@ struct Shared {
     deadline: AtomicU64,
     size: AtomicU64,
     is_overdue: AtomicBool,
-    is_snapshot_refused: AtomicBool,
     application_failure: OnceLock<String>,
     /// Set by the replica, for queries.
     current: AtomicU64,
@@ -46,19 +45,10 @@ impl Default for StateTime {
     /// Returns the times of a state machine that does not use the time.
     fn default() -> StateTime {
         let [time, deadline, size, current] = [NONE; 4].map(AtomicU64::new);
-        let [is_overdue, is_snapshot_refused] = [false; 2].map(AtomicBool::new);
+        let is_overdue = AtomicBool::new(false);
         let application_failure = OnceLock::new();
         let expiring_keys = OnceLock::new();
-        let shared = Shared {
-            time,
-            deadline,
-            size,
-            is_overdue,
-            is_snapshot_refused,
-            application_failure,
-            current,
-            expiring_keys,
-        };
+        let shared = Shared { time, deadline, size, is_overdue, application_failure, current, expiring_keys };
         StateTime(Arc::new(shared))
     }
 }
@@ -114,12 +104,7 @@ impl StateTime {
         self.0.is_overdue.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the state machine has [refused](StorageError::SnapshotRefused) the latest snapshot.
-    pub fn is_snapshot_refused(&self) -> bool {
-        self.0.is_snapshot_refused.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the state machine has failed because of [the application](StorageError::Application).
+    /// Returns whether the state machine has failed because of [the application](coracle_storage::StorageError::Application).
     pub fn has_application_failed(&self) -> bool {
         self.application_failure().is_some()
     }
@@ -127,11 +112,6 @@ impl StateTime {
     /// Returns the message of that failure.
     pub fn application_failure(&self) -> Option<&str> {
         self.0.application_failure.get().map(String::as_str)
-    }
-
-    /// Records how a snapshot has ended. [`Completion`](crate::Completion) cannot gain a variant for a refusal.
-    pub(crate) fn note_snapshot(&self, error: Option<&StorageError>) {
-        self.0.is_snapshot_refused.store(matches!(error, Some(StorageError::SnapshotRefused(_))), Ordering::Relaxed);
     }
 
     pub(crate) fn note_application_failure(&self, what: &str) {

@@ -52,7 +52,6 @@ pub(crate) struct SnapshotWrite {
     writer: Option<Box<dyn SnapshotWriter>>,
     hasher: crc32fast::Hasher,
     meta: SnapshotMeta,
-    shared: StateTime,
     streams: SnapshotStreams,
 }
 
@@ -108,6 +107,16 @@ impl StateWorker {
                 self.time.supply_current(&mut *self.machine);
                 self.machine.query(&query).map(|answer| Completion::Answered { request, answer })
             }
+            StateEffect::Barrier { request } => Ok(Completion::Answered { request, answer: Bytes::new() }),
+            StateEffect::Check => {
+                let checked = self.guard.check(&mut *self.machine);
+                Ok(checked.map_or_else(|error| failed("the state machine", &error), Completion::Checked))
+            }
+            StateEffect::Reset(reset) => {
+                let outcome = self.guard.reset(&reset, &mut *self.machine, &*self.snapshots);
+                self.time.update(&mut *self.machine);
+                Ok(Completion::Reset(outcome.into()))
+            }
             StateEffect::Flush => match self.machine.roles().map_or(Ok(None), MachineRoles::begin_flush) {
                 Ok(Some(job)) => return Work::Snapshot(SnapshotJob::flush(job)),
                 Ok(None) => self.flush(),
@@ -117,8 +126,7 @@ impl StateWorker {
             StateEffect::TakeSnapshot { meta } => match self.take_snapshot(*meta) {
                 Ok(job) => return Work::Snapshot(job),
                 Err(error @ StorageError::SnapshotRefused(_)) => {
-                    self.time.note_snapshot(Some(&error));
-                    Ok(Completion::SnapshotNotTaken { what: error.to_string() })
+                    Ok(Completion::SnapshotRefused { why: error.to_string() })
                 }
                 Err(error) => Err(error),
             },
@@ -155,7 +163,7 @@ impl StateWorker {
     /// Carries out a [`StateEffect::Query`], but leaves most of a long query to the caller. Later effects need not wait
     /// for it.
     pub fn begin_query(&mut self, request: RequestId, query: Bytes) -> QueryWork {
-        if let Some(completion) = self.intercept(&StateEffect::Query { request, query: query.clone() }) {
+        if let Some(completion) = self.suspension().or_else(|| self.guard.refusal()) {
             return QueryWork::Done(completion);
         }
         self.time.supply_current(&mut *self.machine);
@@ -169,17 +177,16 @@ impl StateWorker {
     }
 
     /// Returns the completion of an effect that must not reach the state machine.
-    fn intercept(&mut self, effect: &StateEffect) -> Option<Completion> {
-        if let Some(suspended) = self.suspension() {
-            let StateEffect::InstallSnapshot { meta } = effect else { return Some(suspended) };
-            let deleted = delete_older_snapshots(&*self.snapshots, &self.streams, meta.last_included_index);
-            return Some(deleted.map_or_else(|error| failed("the snapshot", &error), |()| suspended));
+    fn intercept(&self, effect: &StateEffect) -> Option<Completion> {
+        match (effect, self.suspension()) {
+            // A barrier does not use the state, and a reset replaces a damaged one.
+            (StateEffect::Barrier { .. }, _) | (StateEffect::Reset(_), None) => None,
+            (StateEffect::InstallSnapshot { meta }, Some(suspended)) => {
+                let deleted = delete_older_snapshots(&*self.snapshots, &self.streams, meta.last_included_index);
+                Some(deleted.map_or_else(|error| failed("the snapshot", &error), |()| suspended))
+            }
+            (_, suspended) => suspended.or_else(|| self.guard.refusal()),
         }
-        let completion = self.guard.intercept(effect, &mut *self.machine, &*self.snapshots)?;
-        if StateHealth::is_reset(effect) {
-            self.time.update(&mut *self.machine);
-        }
-        Some(completion)
     }
 
     fn apply(&mut self, entries: &[EntryBatch]) -> Result<Completion, StorageError> {
@@ -240,7 +247,6 @@ impl StateWorker {
             writer: None,
             hasher: crc32fast::Hasher::new(),
             meta,
-            shared: self.time.clone(),
             streams: self.streams.clone(),
         }))
     }
@@ -273,18 +279,14 @@ impl std::fmt::Debug for StateWorker {
 impl SnapshotWrite {
     /// Writes the next part. The last part returns the completion, and `step` must not be called again.
     pub(crate) fn step(&mut self) -> Option<Completion> {
-        let written = self.write_piece();
-        if !matches!(written, Ok(true)) {
-            self.shared.note_snapshot(written.as_ref().err());
-        }
-        match written {
+        match self.write_piece() {
             Ok(true) => None,
             Ok(false) => Some(Completion::SnapshotTaken { meta: self.meta.clone().into() }),
             // Dropping the writer deletes the incomplete snapshot.
             Err(error) if is_no_space(&error) => {
                 Some(Completion::SnapshotNotTaken { what: format!("the snapshot: {error}") })
             }
-            Err(StorageError::SnapshotRefused(what)) => Some(Completion::SnapshotNotTaken { what }),
+            Err(StorageError::SnapshotRefused(why)) => Some(Completion::SnapshotRefused { why }),
             // A snapshot without a file may have replaced the state.
             Err(StorageError::Stopped(what)) if self.streams.can_receive() => {
                 Some(Completion::SnapshotNotTaken { what })
@@ -518,9 +520,8 @@ mod tests {
         let hasher = crc32fast::Hasher::new();
         let source = Box::new(Replaced);
         let store = store.clone();
-        let shared = StateTime::default();
         let streams = SnapshotStreams::default();
-        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta: meta(index), shared, streams })
+        SnapshotJob::snapshot(SnapshotWrite { source, store, writer: None, hasher, meta: meta(index), streams })
     }
 
     #[test]

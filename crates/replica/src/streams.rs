@@ -24,8 +24,6 @@ use crate::{
 /// As the content ID in [`StateEffect::TakeSnapshot`](crate::StateEffect::TakeSnapshot), asks for a snapshot that is
 /// only sent. A state machine that cannot read its state twice writes a file anyway.
 pub(crate) const STREAMED: u64 = 1;
-/// Stands in for the peer in a read that deletes the stored snapshots.
-pub(crate) const PRUNE_PEER: NodeId = NodeId(u64::MAX - 1);
 /// Number of chunks that are kept for a receiver that has missed some. Going further back reads the state again.
 const KEPT_CHUNKS: usize = 16;
 /// Maximum number of snapshots that may pile up behind one that is kept.

@@ -181,6 +181,8 @@ enum Done {
     SnapshotPiece,
     /// Read from the log.
     ReadLog { request: u64, from: coracle_core::Index, to: coracle_core::Index, bytes_max: usize },
+    /// Read from the log for the scrub.
+    ScrubLog { from: coracle_core::Index, to: coracle_core::Index, bytes_max: usize },
     /// Do the work of the snapshots' worker.
     Snapshot(effects::SnapshotWork),
     /// A write becomes durable that was already reported as such.

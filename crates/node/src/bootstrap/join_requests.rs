@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use coracle_core::{
     Index, MemberRole, Membership, MembershipChange, NodeId, NodeRecord, Progress, RejectReason, Status,
 };
-use coracle_replica::{Asked, Input, JoinAnswer, JoinRefusal, JoinRequest, RequestError, RequestId, Verdict};
+use coracle_replica::{Asked, Input, JoinAnswer, JoinRefusal, JoinRequest, RequestError, Verdict};
 use parking_lot::Mutex;
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
@@ -16,7 +16,7 @@ use crate::{
     bootstrap::reach,
     cluster::shared_state::SharedNodeState,
     inbox::Inbox,
-    request::{Outcome, Request, Waiter},
+    request::{Origin, Outcome, Request, Waiter},
 };
 
 /// Maximum number of membership changes in flight.
@@ -31,8 +31,6 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// `BACKOFF_MAX` without a change.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
-/// First request ID for these changes, above the IDs that node handles use.
-const FIRST_REQUEST: u64 = 1 << 63;
 const PENDING: &str = "the membership change is not committed yet";
 
 /// Membership changes requested by joining nodes.
@@ -45,7 +43,6 @@ pub(crate) struct JoinRequests {
 
 struct State {
     pending: BTreeMap<NodeId, oneshot::Receiver<Outcome>>,
-    next_request: u64,
     limiter: RateLimiter,
 }
 
@@ -103,7 +100,7 @@ impl RateLimiter {
 impl JoinRequests {
     pub(crate) fn new() -> JoinRequests {
         let limiter = RateLimiter::default();
-        JoinRequests { state: Mutex::new(State { pending: BTreeMap::new(), next_request: FIRST_REQUEST, limiter }) }
+        JoinRequests { state: Mutex::new(State { pending: BTreeMap::new(), limiter }) }
     }
 
     /// Answers a request. The leader proposes the membership change if one is necessary, unless `turn_away` has an
@@ -166,11 +163,9 @@ impl JoinRequests {
             return Some(not_yet(reason));
         }
         let (waiter, mut outcome) = oneshot::channel();
-        let request = RequestId(state.next_request);
-        state.next_request += 1;
         let change = MembershipChange { set: vec![record], remove: Vec::new() };
-        let input = Input::ChangeMembership { request, change };
-        inbox.push_requests([Request { id: request, input, waiter: Waiter::One(waiter) }]);
+        let input = Input::ChangeMembership { request: inbox.next_request(), change };
+        inbox.push_requests([Request { origin: Origin::Client, input, waiter: Waiter::One(waiter) }]);
         // A full inbox rejects the request at once.
         if !matches!(outcome.try_recv(), Err(TryRecvError::Empty)) {
             state.limiter.give_back(id, now);

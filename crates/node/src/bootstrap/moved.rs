@@ -35,7 +35,7 @@ use crate::{
     inbox::Control,
     internal::probes,
     options::BootstrapMode,
-    request::RECORD_REQUEST,
+    request::Origin,
 };
 
 /// Maximum time that unresponsive addresses can delay startup.
@@ -313,7 +313,7 @@ impl Background {
             return;
         }
         probes::MEMBER_RECORDS.widen();
-        match self.change_membership(RECORD_REQUEST, MembershipChange { set, remove: Vec::new() }).await {
+        match self.change_membership(Origin::MemberRecords, MembershipChange { set, remove: Vec::new() }).await {
             Ok(_) => {
                 if !moved.is_empty() {
                     tracing::info!(members = moved.join("; "), "updated member addresses");

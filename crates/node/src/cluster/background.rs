@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use coracle_core::{MembershipChange, Status};
-use coracle_replica::{Input, RequestError, RequestId};
+use coracle_replica::{Input, RequestError};
 use coracle_transport::Transport;
 use tokio::{
     sync::{oneshot, watch},
@@ -13,7 +13,7 @@ use tokio::{
 use crate::{
     cluster::shared_state::{Activity, MembershipState, SharedNodeState},
     inbox::Inbox,
-    request::{Outcome, Request, Waiter},
+    request::{Origin, Outcome, Request, Waiter},
 };
 
 /// Maximum sleep for a hibernating leader's tasks while a member is unresponsive.
@@ -69,10 +69,10 @@ impl Background {
     }
 
     /// Proposes a membership change, which the event loop drops if the membership has changed in the meantime.
-    pub(crate) async fn change_membership(&self, request: RequestId, change: MembershipChange) -> Outcome {
+    pub(crate) async fn change_membership(&self, origin: Origin, change: MembershipChange) -> Outcome {
         let (waiter, outcome) = oneshot::channel();
-        let input = Input::ChangeMembership { request, change };
-        self.inbox.push_requests([Request { id: request, input, waiter: Waiter::One(waiter) }]);
+        let input = Input::ChangeMembership { request: self.inbox.next_request(), change };
+        self.inbox.push_requests([Request { origin, input, waiter: Waiter::One(waiter) }]);
         outcome.await.unwrap_or(Err(RequestError::Unknown))
     }
 

@@ -1,14 +1,13 @@
 //! The event loop's part in continuous backup (C40).
 
-use bytes::Bytes;
 use coracle_core::{Index, Time};
-use coracle_replica::{StateEffect, internal::StateView};
+use coracle_replica::internal::StateView;
 use coracle_storage::StorageError;
 
 use crate::{
     event_loop::EventLoop,
     inbox::{ArchiveStep, Pinned},
-    request::PIN,
+    io::workers::StateWork,
 };
 
 impl EventLoop {
@@ -24,8 +23,7 @@ impl EventLoop {
             }
             ArchiveStep::Pin(reply) => {
                 self.pinning = Some(reply);
-                if let Some(failure) = self.storage.run_state(StateEffect::Query { request: PIN, query: Bytes::new() })
-                {
+                if let Some(failure) = self.storage.run_state(StateWork::Pin) {
                     self.complete(now, failure);
                 }
             }

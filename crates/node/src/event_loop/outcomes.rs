@@ -63,7 +63,10 @@ mod tests {
     use coracle_replica::{Input, RequestError, RequestId};
 
     use super::*;
-    use crate::{request::Request, tests::open_inbox};
+    use crate::{
+        request::{Origin, Request},
+        tests::open_inbox,
+    };
 
     /// Delivers outcomes to some callers. Returns the inbox after the next request has arrived.
     fn request_after_batch(outcomes: &mut Outcomes, running: usize, dropped: usize) -> Inbox {
@@ -78,9 +81,8 @@ mod tests {
         receivers.truncate(running);
         outcomes.deliver(Time::ZERO, &inbox);
         assert!(receivers.iter_mut().all(|receiver| receiver.try_recv().is_ok()));
-        let id = RequestId(1);
-        let input = Input::Propose { request: id, command: "a".into() };
-        inbox.push_requests([Request { id, input, waiter: Waiter::One(oneshot::channel().0) }]);
+        let input = Input::Propose { request: RequestId(1), command: "a".into() };
+        inbox.push_requests([Request { origin: Origin::Client, input, waiter: Waiter::One(oneshot::channel().0) }]);
         inbox
     }
 

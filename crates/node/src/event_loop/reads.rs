@@ -17,11 +17,8 @@ use coracle_replica::{Completion, Consistency, Input, Reply, RequestError, Reque
 use crate::{
     event_loop::{EventLoop, stopwatch::PendingRequest},
     internal::probes,
-    request::{BARRIER, Outcome},
+    request::Outcome,
 };
-
-/// Marks this module's barrier IDs. Ordinary request IDs never get this high.
-const SHARED: u64 = BARRIER | (1 << 61);
 
 struct Query {
     request: RequestId,
@@ -37,8 +34,6 @@ pub(crate) struct SharedReads {
     waiting: RequestMap<Vec<Query>>,
     /// Queries running on a state machine thread, with the index that their barrier confirmed.
     running: RequestMap<(PendingRequest, Index)>,
-    /// Number of barriers issued so far.
-    barriers: u64,
     /// Count and total size of arrived and waiting queries.
     count: usize,
     bytes: usize,
@@ -53,7 +48,6 @@ impl SharedReads {
             arrived: Vec::new(),
             waiting: RequestMap::default(),
             running: RequestMap::default(),
-            barriers: 0,
             count: 0,
             bytes: 0,
             count_max,
@@ -139,10 +133,9 @@ impl EventLoop {
         if self.reads.arrived.len() > 1 && self.storage.answers_at_once() {
             let queries = mem::take(&mut self.reads.arrived);
             probes::READS_SHARE_BARRIER.reach();
-            self.reads.barriers += 1;
-            let request = RequestId(SHARED | self.reads.barriers);
+            let request = self.inbox.next_request();
             self.reads.waiting.insert(request, queries);
-            return self.replica.handle(now, Input::Query { request, query: Bytes::new(), consistency });
+            return self.replica.handle(now, Input::Barrier { request, consistency });
         }
         let mut queries = mem::take(&mut self.reads.arrived);
         for Query { request, query, pending } in queries.drain(..) {
@@ -214,7 +207,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::request::Waiter;
+    use crate::request::{Origin, Waiter};
 
     #[test]
     fn cancelled_queries_do_not_delay_the_end_of_a_node() {
@@ -224,11 +217,11 @@ mod tests {
             let request = RequestId(1);
             let consistency = Consistency::Linearizable;
             let input = Input::Query { request, query: Bytes::new(), consistency };
-            (PendingRequest::new(Waiter::One(waiter), &input, Time::ZERO), outcome)
+            (PendingRequest::new(Waiter::One(waiter), Origin::Client, &input, Time::ZERO), outcome)
         };
         let ((waiting, first), (running, second)) = (pending(), pending());
         let query = Query { request: RequestId(1), query: Bytes::new(), pending: waiting };
-        reads.waiting.insert(RequestId(SHARED), vec![query]);
+        reads.waiting.insert(RequestId(4), vec![query]);
         reads.running.insert(RequestId(2), (running, Index::ZERO));
         assert!(reads.has_waiters());
         drop(first);

@@ -11,9 +11,8 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_core::{Body, InstallSnapshot, Membership, Message, NodeId, Term, Time};
-use coracle_replica::{Completion, Input, StateAnswer, StateEffect, Wire, snapshot_of};
+use coracle_replica::{Completion, Input, StateAnswer, Wire, snapshot_of};
 use coracle_storage::{LoadedState, StatePosition};
 use coracle_transport::{Transport, TransportError, links::Backoff};
 use tokio::time::{sleep, timeout};
@@ -23,9 +22,8 @@ use crate::{
     cluster::{shared_state::SharedNodeState, state_questions::StateQuestion},
     event_loop::EventLoop,
     inbox::{ConfirmedMembership, Item, RefreshStep},
-    io::workers::SnapshotWork,
+    io::workers::{SnapshotWork, StateWork},
     observe::event::NodeEvent,
-    request::REFRESH,
 };
 
 /// Time after a refresh or a snapshot chunk during which snapshots come only from the leader.
@@ -75,7 +73,7 @@ impl EventLoop {
             let to = self.state.own().id;
             let body = Body::InstallSnapshot(piece);
             refresh.waiting = Some(Message { from, to, term, body });
-            self.storage.run_state(StateEffect::Query { request: REFRESH, query: Bytes::new() });
+            self.storage.run_state(StateWork::Refresh);
         }
         // The leader resends the chunk until it receives a response.
         self.replica.handle(now, Input::Done(Completion::SnapshotNotStored { what: String::new() }));

@@ -11,7 +11,7 @@ use coracle_replica::{Completion, Input, StateEffect};
 use crate::{
     event_loop::EventLoop,
     observe::measurements::{Meter, count},
-    request::{CHECK, Outcome, Waiter},
+    request::{Origin, Outcome, Waiter},
 };
 
 /// Start times for work in progress. Empty while measurements are disabled.
@@ -58,10 +58,10 @@ enum RequestKind {
 }
 
 impl PendingRequest {
-    pub(crate) fn new(waiter: Waiter, input: &Input, since: Time) -> PendingRequest {
+    pub(crate) fn new(waiter: Waiter, origin: Origin, input: &Input, since: Time) -> PendingRequest {
         let kind = match input {
             Input::Propose { .. } => RequestKind::Write,
-            Input::Query { request, .. } if request.0 & CHECK == 0 => RequestKind::Read,
+            Input::Query { .. } | Input::Barrier { .. } if origin != Origin::Diagnosis => RequestKind::Read,
             _ => RequestKind::Other,
         };
         PendingRequest { waiter, kind, since }

@@ -141,9 +141,11 @@ impl Group {
     /// # Errors
     /// See [`Group::snapshot`].
     pub async fn shrink_log(&self) -> Result<(), RequestError> {
-        let request = self.next_request();
-        self.shared.inbox.push([Item::Reclaim(request)]);
-        self.submit_as(request, Input::TakeSnapshot { request }).await.map(drop)
+        let outcome = self.submit(|request| {
+            self.shared.inbox.push([Item::Reclaim(request)]);
+            Input::TakeSnapshot { request }
+        });
+        outcome.await.map(drop)
     }
 
     /// Makes the node avoid leadership for `duration`: a leader hands over, and a follower lets others campaign first.

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index, RejectReason, SnapshotMeta, Withdrawal};
-use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
+use coracle_replica::{Consistency, Input, Reply, RequestError};
 use coracle_storage::{MachineId, SnapshotStore, StorageError};
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
         forward::{Attempts, Failure},
     },
     io::resources::StoreInfo,
-    request::RESCUE,
+    request::Origin,
 };
 
 impl Group {
@@ -34,12 +34,14 @@ impl Group {
     /// # Errors
     /// Fails if the node has stopped, or its state is being replaced.
     pub async fn rescue_query(&self, query: impl Into<Bytes>) -> Result<Reply, RequestError> {
-        let request = RequestId(self.next_request().0 | RESCUE);
-        self.submit_as(request, Input::Query { request, query: query.into(), consistency: Consistency::Stale }).await
+        let query = query.into();
+        self.submit_as(Origin::Rescue, |request| Input::Query { request, query, consistency: Consistency::Stale }).await
     }
 
     /// Like [`Group::read_barrier`], but retries across elections.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    /// Fails if the node has stopped, or if no leader with a quorum emerges in time.
     pub async fn catch_up(&self) -> Result<Index, RequestError> {
         let mut attempts = Attempts::new(self);
         loop {
@@ -58,7 +60,6 @@ impl Group {
     }
 
     /// Returns a reader for this node's snapshots.
-    #[doc(hidden)]
     pub fn stored_snapshots(&self) -> StoredSnapshots {
         let state = &self.shared.state;
         StoredSnapshots { store: self.shared.store.clone(), group: state.group(), suspension: state.suspension.clone() }
@@ -66,7 +67,6 @@ impl Group {
 }
 
 /// Reads a group's snapshots without keeping its store open. The methods block.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct StoredSnapshots {
     store: Arc<StoreInfo>,
@@ -76,11 +76,17 @@ pub struct StoredSnapshots {
 
 impl StoredSnapshots {
     /// See [`SnapshotStore::latest`].
+    ///
+    /// # Errors
+    /// Also fails if the node has stopped or is suspended.
     pub fn latest(&self) -> Result<Option<SnapshotMeta>, StorageError> {
         self.open()?.latest()
     }
 
     /// See [`SnapshotStore::read`].
+    ///
+    /// # Errors
+    /// Also fails if the node has stopped or is suspended.
     pub fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>, StorageError> {
         self.open()?.read(content, offset, len)
     }

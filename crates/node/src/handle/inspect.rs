@@ -94,9 +94,8 @@ impl Group {
     }
 
     /// Returns whether the state machine has [refused](NodeEvent::SnapshotRefused) the latest snapshot.
-    #[doc(hidden)]
     pub fn is_snapshot_refused(&self) -> bool {
-        self.shared.state_time.is_snapshot_refused()
+        self.shared.state.meter.is_snapshot_refused.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Returns why the state machine has [stopped the node](crate::StopReason::Application), if it has. Unlike
@@ -124,7 +123,6 @@ impl Group {
     }
 
     /// Returns whether the node is rebuilding a damaged state.
-    #[doc(hidden)]
     pub fn is_rebuilding(&self) -> bool {
         self.shared.state.meter.is_rebuilding.load(std::sync::atomic::Ordering::Relaxed)
     }

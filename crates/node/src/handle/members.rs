@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{Index, NodeId, Status};
-use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
+use coracle_replica::{Consistency, Input, Reply, RequestError};
 use coracle_transport::links::Backoff;
 use tokio::{
     runtime::Handle,
@@ -19,7 +19,6 @@ use crate::{
         request_header::Tag,
     },
     handle::Group,
-    request::BARRIER,
 };
 
 /// Backoff bounds for polling another member.
@@ -78,9 +77,8 @@ impl Group {
     /// # Errors
     /// Fails if the node cannot reach a leader that has a quorum.
     pub async fn read_barrier(&self) -> Result<Index, RequestError> {
-        let id = RequestId(self.next_request().0 | BARRIER);
-        let barrier = Input::Query { request: id, query: Bytes::new(), consistency: Consistency::Linearizable };
-        self.submit_as(id, barrier).await.map(|reply| reply.index)
+        let barrier = |request| Input::Barrier { request, consistency: Consistency::Linearizable };
+        self.submit(barrier).await.map(|reply| reply.index)
     }
 
     /// Like [`Group::propose`], but also waits up to `deadline` for `member` to apply the command.
@@ -204,7 +202,7 @@ impl Group {
             sender: own.id,
             incarnation: own.incarnation,
             boot_nonce: self.shared.options.replica.boot_nonce,
-            number: self.next_request().0,
+            number: self.shared.inbox.next_request().0,
             request,
         };
         let question = question.encode();

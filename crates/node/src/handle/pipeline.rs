@@ -10,7 +10,7 @@ use coracle_replica::{Consistency, Input, RequestId};
 
 use crate::{
     handle::Group,
-    request::{Outcome, OutcomeQueue, PipelineWaiter, Request, Waiter},
+    request::{Origin, Outcome, OutcomeQueue, PipelineWaiter, Request, Waiter},
 };
 
 /// Keeps many requests in flight, each tagged with a context of type `T`. Created by [`Group::pipeline`].
@@ -52,10 +52,10 @@ impl<T> Pipeline<T> {
     }
 
     fn queue(&mut self, context: T, is_query: bool, input: impl FnOnce(RequestId) -> Input) {
-        let id = self.node.next_request();
+        let id = self.node.shared.inbox.next_request();
         let slot = self.slots.insert(id, context);
         let waiter = PipelineWaiter { outcomes: Some(self.outcomes.clone()), slot, is_query };
-        self.queued.push(Request { id, input: input(id), waiter: Waiter::Pipeline(waiter) });
+        self.queued.push(Request { origin: Origin::Client, input: input(id), waiter: Waiter::Pipeline(waiter) });
     }
 
     /// Hands all queued requests to the node, which rejects any that do not fit in its queue.

@@ -5,7 +5,6 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
 use coracle_core::{Index, InstallSnapshot, NodeId, Term};
 use coracle_replica::{
     Completion, LogWorker, QueryWork, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work,
@@ -19,24 +18,45 @@ use crate::{
         external::ExternalLink,
         pool::{Pool, Worker, redact_if},
     },
-    request::{PIN, REFRESH, is_barrier},
 };
 
-pub(crate) struct ReadRange {
-    pub(crate) request: u64,
-    pub(crate) from: Index,
-    pub(crate) to: Index,
-    pub(crate) bytes_max: usize,
+pub(crate) enum LogWork {
+    Read { request: u64, from: Index, to: Index, bytes_max: usize },
+    Scrub { from: Index, to: Index, bytes_max: usize },
+}
+
+impl LogWork {
+    pub(crate) fn run(self, worker: &LogWorker) -> Completion {
+        match self {
+            LogWork::Read { request, from, to, bytes_max } => worker.read(request, from, to, bytes_max),
+            LogWork::Scrub { from, to, bytes_max } => worker.scrub(from, to, bytes_max),
+        }
+    }
 }
 
 /// Reads the log while another thread writes it.
 pub(crate) struct LogReader(pub(crate) LogWorker);
 
-impl Worker<ReadRange> for LogReader {
-    fn work(&mut self, items: Vec<ReadRange>, done: &mut dyn FnMut(Completion)) {
-        for ReadRange { request, from, to, bytes_max } in items {
-            done(panics::redact(|| self.0.read(request, from, to, bytes_max)));
+impl Worker<LogWork> for LogReader {
+    fn work(&mut self, items: Vec<LogWork>, done: &mut dyn FnMut(Completion)) {
+        for work in items {
+            done(panics::redact(|| work.run(&self.0)));
         }
+    }
+}
+
+/// Work for the state machine, carried out in order.
+pub(crate) enum StateWork {
+    Replica(StateEffect),
+    /// Makes an external state load a newer one. The result arrives as [`RefreshStep::Loaded`].
+    Refresh,
+    /// Pins the state for the archive. The result arrives as [`ArchiveStep::Pinned`].
+    Pin,
+}
+
+impl From<StateEffect> for StateWork {
+    fn from(effect: StateEffect) -> StateWork {
+        StateWork::Replica(effect)
     }
 }
 
@@ -53,25 +73,31 @@ pub(crate) struct StateRunner {
 }
 
 impl StateRunner {
-    /// Executes one effect. Returns `None` if another thread completes it, or if it has no completion.
-    pub(crate) fn run(&mut self, effect: StateEffect) -> Option<Completion> {
-        let (work, range) = match &effect {
-            StateEffect::Apply { entries } => ("applying", entries.first().zip(entries.last())),
-            StateEffect::Query { .. } => ("answering a query", None),
-            StateEffect::Flush => ("flushing", None),
-            StateEffect::TakeSnapshot { .. } => ("taking a snapshot", None),
-            StateEffect::InstallSnapshot { .. } => ("installing a snapshot", None),
+    /// Returns `None` if another thread completes the work, or if it has no completion.
+    pub(crate) fn run(&mut self, work: StateWork) -> Option<Completion> {
+        let (activity, range) = match &work {
+            StateWork::Replica(effect) => match effect {
+                StateEffect::Apply { entries } => ("applying", entries.first().zip(entries.last())),
+                StateEffect::Query { .. } | StateEffect::Barrier { .. } => ("answering a query", None),
+                StateEffect::Check => ("checking its state", None),
+                StateEffect::Reset(_) => ("replacing its state", None),
+                StateEffect::Flush => ("flushing", None),
+                StateEffect::TakeSnapshot { .. } => ("taking a snapshot", None),
+                StateEffect::InstallSnapshot { .. } => ("installing a snapshot", None),
+            },
+            StateWork::Refresh => ("refreshing its state", None),
+            StateWork::Pin => ("taking a snapshot", None),
         };
         let range = range.map(|(first, last)| (first.first(), last.last()));
         let holds_keys = self.holds_keys();
-        catch_unwind(AssertUnwindSafe(|| redact_if(holds_keys, || self.carry_out(effect)))).unwrap_or_else(|payload| {
+        catch_unwind(AssertUnwindSafe(|| redact_if(holds_keys, || self.carry_out(work)))).unwrap_or_else(|payload| {
             self.has_failed = true;
             let place = match range {
                 Some((first, last)) if first == last => format!("index {first}"),
                 Some((first, last)) => format!("indexes {first} to {last}"),
                 None => format!("at index {}", self.worker.machine().applied().applied),
             };
-            let what = format!("the state machine panicked while {work} {place}: {}", panic_message(&*payload));
+            let what = format!("the state machine panicked while {activity} {place}: {}", panic_message(&*payload));
             Some(self.worker.application_failed(what))
         })
     }
@@ -82,22 +108,20 @@ impl StateRunner {
         self.worker.machine().kind() == MachineKind::KeyValue
     }
 
-    fn carry_out(&mut self, effect: StateEffect) -> Option<Completion> {
-        if let StateEffect::Query { request, .. } = effect
-            && is_barrier(request)
-        {
-            // Effects run in order, so the state has applied every entry that the barrier waits for.
-            return Some(Completion::Answered { request, answer: Bytes::new() });
-        }
-        if matches!(effect, StateEffect::Query { request: REFRESH, .. }) {
-            let loaded = self.worker.machine().external().map_or(Ok(None), |external| external.refresh());
-            self.inbox.push([Item::Refresh(Box::new(RefreshStep::Loaded(loaded)))]);
-            return None;
-        }
-        if matches!(effect, StateEffect::Query { request: PIN, .. }) {
-            self.inbox.push([Item::Archive(Box::new(ArchiveStep::Pinned(self.worker.pin())))]);
-            return None;
-        }
+    fn carry_out(&mut self, work: StateWork) -> Option<Completion> {
+        let item = match work {
+            StateWork::Replica(effect) => return self.carry_out_effect(effect),
+            StateWork::Refresh => {
+                let loaded = self.worker.machine().external().map_or(Ok(None), |external| external.refresh());
+                Item::Refresh(Box::new(RefreshStep::Loaded(loaded)))
+            }
+            StateWork::Pin => Item::Archive(Box::new(ArchiveStep::Pinned(self.worker.pin()))),
+        };
+        self.inbox.push([item]);
+        None
+    }
+
+    fn carry_out_effect(&mut self, effect: StateEffect) -> Option<Completion> {
         if let StateEffect::Query { request, query } = &effect
             && self.external.is_some()
         {
@@ -150,13 +174,13 @@ impl StateRunner {
     }
 }
 
-impl Worker<StateEffect> for StateRunner {
-    fn work(&mut self, items: Vec<StateEffect>, done: &mut dyn FnMut(Completion)) {
-        for effect in items {
+impl Worker<StateWork> for StateRunner {
+    fn work(&mut self, items: Vec<StateWork>, done: &mut dyn FnMut(Completion)) {
+        for work in items {
             if self.has_failed {
                 return;
             }
-            if let Some(completion) = self.run(effect) {
+            if let Some(completion) = self.run(work) {
                 done(completion);
             }
         }
@@ -179,6 +203,8 @@ impl Worker<StateEffect> for StateRunner {
 
 pub(crate) enum SnapshotWork {
     Read { peer: NodeId, content: u64, offset: u64, len: usize },
+    Scrub { content: u64, offset: u64, len: usize },
+    Prune { content: u64 },
     Store { from: NodeId, term: Term, piece: Box<InstallSnapshot> },
 }
 
@@ -190,6 +216,8 @@ impl Worker<SnapshotWork> for SnapshotAccess {
         for work in items {
             done(panics::redact(|| match work {
                 SnapshotWork::Read { peer, content, offset, len } => self.0.read(peer, content, offset, len),
+                SnapshotWork::Scrub { content, offset, len } => self.0.scrub(content, offset, len),
+                SnapshotWork::Prune { content } => self.0.prune(content),
                 SnapshotWork::Store { from, term, piece } => self.0.store(from, term, *piece),
             }));
         }

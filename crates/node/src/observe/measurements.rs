@@ -157,6 +157,7 @@ pub(crate) struct Meter {
     pub(crate) state_rebuilds: AtomicU64,
     pub(crate) member_replacements: AtomicU64,
     pub(crate) is_rebuilding: AtomicBool,
+    pub(crate) is_snapshot_refused: AtomicBool,
     /// The replica's estimate of its next snapshot's size, for the disk reserve.
     pub(crate) snapshot_estimate: AtomicU64,
     write_micros: AtomicU64,

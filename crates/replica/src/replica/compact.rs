@@ -54,6 +54,8 @@ pub(super) struct Compaction {
     pub(super) shrink_at: Option<Time>,
     /// Whether the work in progress ends by shrinking the log.
     pub(super) is_shrinking: bool,
+    /// Whether the state machine has refused the latest snapshot.
+    is_refused: bool,
     /// Whether the next requested snapshot compacts only a log that is over its limits.
     pub(super) keeps_log: bool,
     /// Index of this replica's last snapshot, and the state's size hint at that time.
@@ -89,6 +91,7 @@ impl Compaction {
             retry_at: None,
             shrink_at: None,
             is_shrinking: false,
+            is_refused: false,
             keeps_log: false,
             snapshotted_size: None,
         }
@@ -328,7 +331,7 @@ impl Replica {
             return;
         }
         // After a refusal, an operator's request gets a new attempt, and with it the current reason.
-        if self.compaction.retry_at.is_some() && (self.compaction.requests.is_empty() || !self.is_snapshot_refused()) {
+        if self.compaction.retry_at.is_some() && (self.compaction.requests.is_empty() || !self.compaction.is_refused) {
             return self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::NoSpace));
         }
         // A durable state can do without a snapshot, which must therefore leave the disk reserve alone.
@@ -362,6 +365,7 @@ impl Replica {
     pub(super) fn on_snapshot_taken(&mut self, meta: SnapshotMeta) {
         let is_streamed = matches!(self.compaction.activity, Activity::TakingSnapshot { is_streamed: true, .. });
         (self.compaction.activity, self.compaction.retry_at) = (Activity::Nothing, None);
+        self.compaction.is_refused = false;
         if !(is_streamed && self.pin_snapshot(&meta)) {
             self.compaction.stored(meta);
         }
@@ -377,7 +381,8 @@ impl Replica {
     }
 
     /// Handles a snapshot that found no space or was refused. Requests for it fail, and the next attempt follows later.
-    pub(super) fn on_snapshot_not_taken(&mut self, what: String) {
+    pub(super) fn on_snapshot_not_taken(&mut self, refusal: Option<String>) {
+        self.compaction.is_refused = refusal.is_some();
         let activity = std::mem::replace(&mut self.compaction.activity, Activity::Nothing);
         (self.compaction.is_shrinking, self.compaction.snapshotted_size) = (false, None);
         if matches!(activity, Activity::TakingSnapshot { index, .. } if index < self.compaction.base_index) {
@@ -385,9 +390,9 @@ impl Replica {
             return self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Busy));
         }
         // A refusal may cost as much as a snapshot, and usually lasts until the next release.
-        let (factor, error) = match self.is_snapshot_refused() {
-            true => (REFUSAL_FACTOR, RequestError::SnapshotRefused(what)),
-            false => (1, RequestError::Rejected(RejectReason::NoSpace)),
+        let (factor, error) = match refusal {
+            Some(why) => (REFUSAL_FACTOR, RequestError::SnapshotRefused(why)),
+            None => (1, RequestError::Rejected(RejectReason::NoSpace)),
         };
         self.compaction.retry_at = Some(self.now.plus(self.options.snapshot_timeout.saturating_mul(factor)));
         self.fail_snapshot_requests(&error);

@@ -113,10 +113,6 @@ impl Replica {
         self.times.state.size()
     }
 
-    pub(super) fn is_snapshot_refused(&self) -> bool {
-        self.times.state.is_snapshot_refused()
-    }
-
     /// Writes the current time to the log if a deadline is pending, so that it survives a full cluster restart.
     ///
     /// Call this before a clean shutdown, and keep the replica running while

@@ -61,9 +61,8 @@ use coracle_core::{
     Body, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, SideMessage,
     Status, Term, Time, Withdrawal, WriteSeq, internal::Bug,
 };
-use coracle_storage::internal::simulator;
+use coracle_storage::{Health, internal::simulator};
 
-pub(crate) use self::scrub::{SCRUB_PEER, SCRUB_READ};
 use self::{
     apply::Applying, compact::Compaction, format::Formats, forward::Forwarding, log_time::LogTimes,
     proposals::Proposals, reads::Reads, rebuild::Rebuilding, receive::Receiving, scrub::Scrub, send::Sending,
@@ -222,7 +221,8 @@ impl Replica {
         match input {
             Input::Message(message) => self.on_message(message),
             Input::Propose { request, command } => self.on_propose(request, command),
-            Input::Query { request, query, consistency } => self.on_query(request, query, consistency),
+            Input::Query { request, query, consistency } => self.on_query(request, Some(query), consistency),
+            Input::Barrier { request, consistency } => self.on_query(request, None, consistency),
             Input::Transfer { to } => self.step_core(RaftInput::Transfer { to }),
             Input::Weaken { duration } => self.step_core(RaftInput::Weaken { duration }),
             Input::ChangeMembership { request, change } => self.on_change_membership(request, change),
@@ -310,11 +310,7 @@ impl Replica {
 
     /// Rejects new requests after the replica has stopped.
     fn handle_stopped(&mut self, input: Input) {
-        if let Input::Propose { request, .. }
-        | Input::Query { request, .. }
-        | Input::ChangeMembership { request, .. }
-        | Input::TakeSnapshot { request } = input
-        {
+        if let Some(request) = input.request() {
             self.reject(request, RejectReason::Stopped);
         }
     }
@@ -368,7 +364,7 @@ impl Replica {
     }
 
     fn on_completion(&mut self, completion: Completion) {
-        if self.on_rebuild_completion(&completion) || self.on_scrub_completion(&completion) {
+        if self.is_from_abandoned_state(&completion) {
             return;
         }
         match completion {
@@ -381,15 +377,24 @@ impl Replica {
                 self.compaction.mark_due();
             }
             Completion::LogRead { request, result } => self.step_core(RaftInput::EntriesRead { request, result }),
+            Completion::LogScrubbed(result) => self.on_log_scrubbed(result),
             Completion::Applied { applied, replies } => self.on_applied(applied, replies),
             Completion::Answered { request, answer } => self.on_answered(request, answer),
+            Completion::Checked(Health::MayDiscard) => self.abandon_state(),
+            Completion::Checked(_) | Completion::SnapshotsPruned => {}
+            Completion::Reset(outcome) => self.on_reset(*outcome),
             Completion::Flushed { applied } => self.on_flushed(applied),
             Completion::SnapshotTaken { meta } => self.on_snapshot_taken(*meta),
-            Completion::SnapshotNotTaken { what } => self.on_snapshot_not_taken(what),
+            Completion::SnapshotNotTaken { .. } => self.on_snapshot_not_taken(None),
+            Completion::SnapshotRefused { why } => self.on_snapshot_not_taken(Some(why)),
             Completion::SnapshotRead { peer, content, offset, data } => {
                 self.on_snapshot_read(peer, content, offset, data);
             }
-            Completion::SnapshotDamaged { content, .. } => self.on_snapshot_damaged(content),
+            Completion::SnapshotScrubbed { len } => self.on_snapshot_scrubbed(len),
+            Completion::SnapshotDamaged { content, .. } => {
+                self.stop_scrubbing(content);
+                self.on_snapshot_damaged(content);
+            }
             Completion::SnapshotStored { from, term, meta, offset, whole } => {
                 self.on_snapshot_stored(from, term, meta, offset, whole);
             }
@@ -397,6 +402,7 @@ impl Replica {
             Completion::SnapshotNotStored { .. } => self.receiving.chunk_done(),
             Completion::SnapshotInstalled { applied } => self.on_snapshot_installed(applied),
             Completion::Suspended { reason } => self.suspend(reason),
+            Completion::Failed { .. } if self.survives(&completion) => self.abandon_state(),
             // The core reports the outcomes of its proposals before it stops the replica.
             Completion::Failed { is_log: true, .. } => self.step_core(RaftInput::PersistFailed),
             Completion::Failed { what, is_log: false, .. } => self.stop(None, what),

@@ -3,7 +3,7 @@
 use coracle_core::{SnapshotMeta, Time};
 
 use super::Replica;
-use crate::{Effect, SnapshotStreams, internal::probes, streams::PRUNE_PEER};
+use crate::{Effect, SnapshotStreams, internal::probes};
 
 /// Time for which a state stays pinned without progress, as a multiple of the snapshot timeout. An interrupted transfer
 /// can resume until then, but deleted values stay on disk.
@@ -82,7 +82,7 @@ impl Replica {
             let content = newest.content;
             probes::SNAPSHOTS_PRUNED.reach();
             self.compaction.remove(content);
-            self.effects.late.push_back(Effect::ReadSnapshot { peer: PRUNE_PEER, content, offset: 0, len: 0 });
+            self.effects.late.push_back(Effect::PruneSnapshots { content });
         }
     }
 }

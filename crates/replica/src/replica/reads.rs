@@ -37,7 +37,8 @@ pub(super) struct Reads {
 #[derive(Debug)]
 pub(super) struct Query {
     request: RequestId,
-    query: Bytes,
+    /// `None` for a barrier.
+    query: Option<Bytes>,
     /// Latest time to find a leader.
     pub(super) deadline: Time,
     /// Whether a valid lease is sufficient.
@@ -73,14 +74,14 @@ impl Reads {
 }
 
 impl Replica {
-    pub(super) fn on_query(&mut self, request: RequestId, query: Bytes, consistency: Consistency) {
-        if !self.admit(request, query.len()) {
+    pub(super) fn on_query(&mut self, request: RequestId, query: Option<Bytes>, consistency: Consistency) {
+        if !self.admit(request, size(&query)) {
             return;
         }
         match consistency {
             // A rebuild may take long, and another node can answer at once (C31).
             _ if self.is_rebuilding() => {
-                self.requests.release(query.len());
+                self.requests.release(size(&query));
                 self.reply(request, Err(RequestError::Rejected(self.redirection())));
             }
             Consistency::Linearizable => self.queue_read(request, query, false),
@@ -89,7 +90,7 @@ impl Replica {
             Consistency::Bounded { .. } => self.queue_read(request, query, false),
             // A state behind the log's start is no valid past state. It waits for a snapshot (C7).
             Consistency::Stale if self.is_behind_log() => {
-                self.requests.release(query.len());
+                self.requests.release(size(&query));
                 let leader = self.raft.leader();
                 self.reply(request, Err(RequestError::Rejected(RejectReason::NotLeader { leader })));
             }
@@ -97,7 +98,7 @@ impl Replica {
         }
     }
 
-    fn queue_read(&mut self, request: RequestId, query: Bytes, is_lease: bool) {
+    fn queue_read(&mut self, request: RequestId, query: Option<Bytes>, is_lease: bool) {
         let deadline = self.now.plus(self.options.leader_wait);
         self.reads.waiting.push_back(Query { request, query, deadline, is_lease, asked_at: self.now });
     }
@@ -123,7 +124,7 @@ impl Replica {
         let mut is_lease = false;
         while let Some(query) = self.reads.waiting.pop_front() {
             if !self.requests.is_live(query.request) {
-                self.requests.release(query.query.len());
+                self.requests.release(size(&query.query));
                 self.requests.finish(query.request);
                 continue;
             }
@@ -180,14 +181,17 @@ impl Replica {
         }
     }
 
-    fn run_query(&mut self, request: RequestId, query: Bytes) {
-        self.requests.release(query.len());
+    fn run_query(&mut self, request: RequestId, query: Option<Bytes>) {
+        self.requests.release(size(&query));
         if !self.requests.is_live(request) {
             self.requests.finish(request);
             return;
         }
         self.reads.running.push_back((request, self.submitted_index()));
-        self.effects.late.push_back(Effect::State(StateEffect::Query { request, query }));
+        self.effects.late.push_back(Effect::State(match query {
+            Some(query) => StateEffect::Query { request, query },
+            None => StateEffect::Barrier { request },
+        }));
     }
 
     pub(super) fn on_answered(&mut self, request: RequestId, answer: Bytes) {
@@ -198,7 +202,7 @@ impl Replica {
     }
 
     fn fail_query(&mut self, query: Query, error: RequestError) {
-        self.requests.release(query.query.len());
+        self.requests.release(size(&query.query));
         self.reply(query.request, Err(error));
     }
 
@@ -252,4 +256,9 @@ impl Replica {
             self.reply(request, Err(error.clone()));
         }
     }
+}
+
+/// Returns the size that a query or a barrier counts toward the byte limit.
+fn size(query: &Option<Bytes>) -> usize {
+    query.as_ref().map_or(0, Bytes::len)
 }

@@ -5,15 +5,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_core::{Body, Event, Fatal, Index, RejectReason, Time};
 use coracle_storage::Applied;
 
 use super::{Replica, apply::Applying};
 use crate::{
-    Completion, Effect, RequestError, StateEffect, StateHealth,
-    internal::probes,
-    state_health::{CHECK, Cause, RESET, Reset, ResetOutcome},
+    Completion, Effect, RequestError, Reset, ResetOutcome, StateEffect, StateHealth, internal::probes,
+    state_health::Cause,
 };
 
 /// Maximum number of rebuilds in a row. Damage that returns this often points to a failing disk, or to a cause that a
@@ -75,7 +73,7 @@ impl Replica {
     pub fn check_state(&mut self) {
         let is_active = !self.is_stopped && self.raft.withdrawal().is_none();
         if self.rebuilding.health.is_some() && is_active && !self.is_state_abandoned() {
-            self.effects.late.push_back(Effect::State(StateEffect::Query { request: CHECK, query: Bytes::new() }));
+            self.effects.late.push_back(Effect::State(StateEffect::Check));
         }
     }
 
@@ -104,37 +102,26 @@ impl Replica {
             && (self.is_state_abandoned() || self.rebuilding.health.as_ref().is_some_and(StateHealth::is_damaged))
     }
 
-    /// Handles the completions that concern a rebuild, and drops those of the abandoned state. Returns whether it
-    /// consumed this one.
-    pub(super) fn on_rebuild_completion(&mut self, completion: &Completion) -> bool {
-        match completion {
-            Completion::Failed { .. } if self.survives(completion) => self.abandon_state(),
-            Completion::Answered { request: CHECK, .. } if self.rebuild_cause() == Some(Cause::NoRoom) => {
-                self.abandon_state();
-            }
-            Completion::Answered { request: RESET, .. } if self.rebuilding.phase == Phase::Resetting => self.on_reset(),
+    /// Returns whether a completion belongs to a state that was abandoned in the meantime.
+    pub(super) fn is_from_abandoned_state(&self, completion: &Completion) -> bool {
+        let is_state_work = matches!(
+            completion,
             Completion::Applied { .. }
-            | Completion::Flushed { .. }
-            | Completion::SnapshotTaken { .. }
-            | Completion::SnapshotNotTaken { .. }
-            | Completion::SnapshotInstalled { .. } => return self.is_state_abandoned(),
-            _ => return false,
-        }
-        true
-    }
-
-    fn rebuild_cause(&self) -> Option<Cause> {
-        self.rebuilding.health.as_ref()?.cause()
+                | Completion::Flushed { .. }
+                | Completion::SnapshotTaken { .. }
+                | Completion::SnapshotNotTaken { .. }
+                | Completion::SnapshotRefused { .. }
+                | Completion::SnapshotInstalled { .. }
+        );
+        is_state_work && self.is_state_abandoned()
     }
 
     /// Stops using the state, and ends everything that depends on it.
-    fn abandon_state(&mut self) {
+    pub(super) fn abandon_state(&mut self) {
         if self.is_state_abandoned() {
             return;
         }
-        // Unlike other answers, a check's answer can lead to further effects.
-        self.is_drained = false;
-        let cause = self.rebuild_cause();
+        let cause = self.rebuilding.health.as_ref().and_then(StateHealth::cause);
         let rebuilding = &mut self.rebuilding;
         if rebuilding.phase == Phase::Healthy && self.now.since(rebuilding.finished_at) >= FORGET_AFTER {
             rebuilding.attempts = 0;
@@ -180,15 +167,15 @@ impl Replica {
         }
         // Replies to committed commands would have to wait for the whole rebuild.
         self.skip_committed(Index::MAX);
-        match (self.rebuilding.phase, &self.rebuilding.health) {
+        match self.rebuilding.phase {
             // The reset may discard stored snapshots, so none must be about to complete.
-            (Phase::Draining { reset_at }, Some(health)) if reset_at <= self.now && !self.receiving.is_storing() => {
+            Phase::Draining { reset_at } if reset_at <= self.now && !self.receiving.is_storing() => {
                 let continuable = self.raft.base_index()..=self.raft.applicable_index();
-                let reset = health.request_reset(Reset { continuable, has_peers: self.has_other_voters() });
+                let reset = StateEffect::Reset(Reset { continuable, has_peers: self.has_other_voters() });
                 self.effects.late.push_back(Effect::State(reset));
                 self.rebuilding.phase = Phase::Resetting;
             }
-            (Phase::CatchingUp { required, .. }, _) => {
+            Phase::CatchingUp { required, .. } => {
                 let index = self.applying.applied.applied;
                 if index >= required.max(self.raft.base_index()) {
                     (self.rebuilding.phase, self.rebuilding.finished_at) = (Phase::Healthy, self.now);
@@ -200,18 +187,19 @@ impl Replica {
         }
     }
 
-    fn on_reset(&mut self) {
-        // Unlike other answers, this one leads to further effects.
-        self.is_drained = false;
-        match self.rebuilding.health.as_ref().and_then(StateHealth::take_outcome) {
-            Some(ResetOutcome::Done { applied, snapshot, required }) => {
+    pub(super) fn on_reset(&mut self, outcome: ResetOutcome) {
+        if self.rebuilding.phase != Phase::Resetting {
+            return;
+        }
+        match outcome {
+            ResetOutcome::Done { applied, snapshot, required } => {
                 self.raft.resume_state(self.now, applied.applied, required);
                 self.applying = Applying::new(applied);
                 self.compaction.restart(snapshot);
                 self.note_applied(applied);
                 self.rebuilding.phase = Phase::CatchingUp { required, give_up_at: self.patience() };
             }
-            Some(ResetOutcome::Refused(why)) => {
+            ResetOutcome::Refused(why) => {
                 let next_step = if self.has_other_voters() {
                     "remove this node from the cluster and rejoin it with empty storage"
                 } else {
@@ -219,7 +207,7 @@ impl Replica {
                 };
                 self.give_up(&format!("{why}; if that cannot be fixed, {next_step}"));
             }
-            Some(ResetOutcome::Busy) | None => {
+            ResetOutcome::Busy => {
                 let reset_at = self.now.plus(self.options.raft.heartbeat_interval);
                 self.rebuilding.phase = Phase::Draining { reset_at };
             }

@@ -2,15 +2,10 @@
 
 use std::time::Duration;
 
-use coracle_core::{EntryBatch, Index, LogRead, NodeId, Rng, Time};
+use coracle_core::{EntryBatch, Index, LogRead, Rng, Time};
 
 use super::Replica;
-use crate::{Completion, Effect};
-
-/// Number of the scrub's log reads. The core's counter never gets this far.
-pub(crate) const SCRUB_READ: u64 = u64::MAX;
-/// Stands in for the peer in the scrub's snapshot reads.
-pub(crate) const SCRUB_PEER: NodeId = NodeId(u64::MAX);
+use crate::Effect;
 
 /// Size of one read.
 const STEP_BYTES: usize = 1 << 20;
@@ -86,7 +81,7 @@ impl Replica {
         if let Position::Log { next, last } = self.scrub.position {
             let from = next.max(first);
             if from <= last {
-                let read = Effect::ReadLog { request: SCRUB_READ, from, to: last, bytes_max: STEP_BYTES };
+                let read = Effect::ScrubLog { from, to: last, bytes_max: STEP_BYTES };
                 return self.effects.late.push_back(read);
             }
             let Some(meta) = &self.compaction.newest else { return self.end_pass() };
@@ -95,40 +90,37 @@ impl Replica {
         match self.scrub.position {
             // An installation reads the snapshot itself, and must not find it discarded.
             Position::Snapshot { content, offset, size } if offset < size && !self.is_behind_log() => {
-                let read = Effect::ReadSnapshot { peer: SCRUB_PEER, content, offset, len: STEP_BYTES };
+                let read = Effect::ScrubSnapshot { content, offset, len: STEP_BYTES };
                 self.effects.late.push_back(read);
             }
             _ => self.end_pass(),
         }
     }
 
-    /// Handles the results of the scrub's reads. Returns whether it consumed the completion.
-    pub(super) fn on_scrub_completion(&mut self, completion: &Completion) -> bool {
-        match (completion, self.scrub.position) {
-            (Completion::LogRead { request: SCRUB_READ, result }, Position::Log { next, last }) => {
-                let next = match result {
-                    LogRead::Entries(entries) => entries.last().map_or(last, EntryBatch::last).next(),
-                    LogRead::Compacted => next,
-                    LogRead::Damaged { at } => self.on_scrubbed_damage(*at),
-                };
-                self.scrub.position = Position::Log { next, last };
-            }
-            (Completion::SnapshotRead { peer: SCRUB_PEER, data, .. }, Position::Snapshot { content, offset, size }) => {
-                // Without data, a newer snapshot has replaced this one.
-                let read = data.as_ref().filter(|data| !data.is_empty());
-                let offset = read.map_or(size, |data| offset + data.len() as u64);
-                self.scrub.position = Position::Snapshot { content, offset, size };
-            }
-            (Completion::SnapshotDamaged { content: damaged, .. }, Position::Snapshot { content, .. }) => {
-                if *damaged == content {
-                    self.end_pass();
-                }
-                return false;
-            }
-            _ => return false,
-        }
+    pub(super) fn on_log_scrubbed(&mut self, result: LogRead) {
+        let Position::Log { next, last } = self.scrub.position else { return };
+        let next = match result {
+            LogRead::Entries(entries) => entries.last().map_or(last, EntryBatch::last).next(),
+            LogRead::Compacted => next,
+            LogRead::Damaged { at } => self.on_scrubbed_damage(at),
+        };
+        self.scrub.position = Position::Log { next, last };
         self.scrub.next_at = Some(self.now.plus(STEP_PAUSE));
-        true
+    }
+
+    pub(super) fn on_snapshot_scrubbed(&mut self, len: usize) {
+        let Position::Snapshot { content, offset, size } = self.scrub.position else { return };
+        // Without data, a newer snapshot has replaced this one.
+        let offset = if len == 0 { size } else { offset + len as u64 };
+        self.scrub.position = Position::Snapshot { content, offset, size };
+        self.scrub.next_at = Some(self.now.plus(STEP_PAUSE));
+    }
+
+    /// Ends the pass if it has reached this snapshot, which was discarded.
+    pub(super) fn stop_scrubbing(&mut self, damaged: u64) {
+        if matches!(self.scrub.position, Position::Snapshot { content, .. } if content == damaged) {
+            self.end_pass();
+        }
     }
 
     /// Starts the repair of a damaged entry. Returns the index at which the scrub continues.

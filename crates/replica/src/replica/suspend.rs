@@ -37,10 +37,8 @@ impl Replica {
     /// The leader could answer a command, but its caller must learn that it runs the wrong release.
     #[cold]
     pub(super) fn rejects_while_suspended(&mut self, input: &Input) -> bool {
-        let (Input::Propose { request, .. } | Input::Query { request, .. } | Input::TakeSnapshot { request }) = *input
-        else {
-            return false;
-        };
+        let needs_state = !matches!(input, Input::ChangeMembership { .. });
+        let Some(request) = input.request().filter(|_| needs_state) else { return false };
         // A duplicate must not answer the earlier request with the same ID.
         if !self.requests.is_live(request) {
             let error = RequestError::Suspended(self.suspension.clone().unwrap_or_default());

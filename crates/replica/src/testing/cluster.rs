@@ -419,11 +419,14 @@ impl Running {
                 return;
             }
             Effect::ReadLog { request, from, to, bytes_max } => self.log.read(request, from, to, bytes_max),
+            Effect::ScrubLog { from, to, bytes_max } => self.log.scrub(from, to, bytes_max),
             Effect::State(effect) => match self.state.run(effect) {
                 Work::Done(completion) => completion,
                 Work::Snapshot(job) => job.run(),
             },
             Effect::ReadSnapshot { peer, content, offset, len } => self.snapshots.read(peer, content, offset, len),
+            Effect::ScrubSnapshot { content, offset, len } => self.snapshots.scrub(content, offset, len),
+            Effect::PruneSnapshots { content } => self.snapshots.prune(content),
             Effect::StoreSnapshot { from, term, piece } => self.snapshots.store(from, term, *piece),
             Effect::Fatal { what, .. } => {
                 self.fatal = Some(what);

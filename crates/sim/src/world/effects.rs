@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_core::{
     AppendResult, Body, Event as RaftEvent, Fatal, InstallSnapshot, Message, NodeId, Persist, Role, Term, Time,
 };
-use coracle_replica::{Completion, Effect, GroupWrites, Input, StateEffect, Work};
+use coracle_replica::{Completion, Effect, GroupWrites, Input, LogWorker, StateEffect, Work};
 
 use super::{Checked, Done, Event, World, node::Running, pace::Witness};
 use crate::{Bug, Invariant, Violation, bugs, check, coverage::Milestone, disk::GROUP, faults::exponential};
@@ -17,6 +17,8 @@ const FULL_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) enum SnapshotWork {
     Read { peer: NodeId, content: u64, offset: u64, len: usize },
+    Scrub { content: u64, offset: u64, len: usize },
+    Prune { content: u64 },
     Store { from: NodeId, term: Term, piece: Box<InstallSnapshot> },
     Load { loaded: Box<InstallSnapshot>, offer: Box<Message> },
 }
@@ -32,12 +34,25 @@ impl World {
                 self.complete_later(node, latency, Done::ReadLog { request, from, to, bytes_max });
                 Ok(())
             }
+            Effect::ScrubLog { from, to, bytes_max } => {
+                let latency = self.disk_latency(node);
+                self.complete_later(node, latency, Done::ScrubLog { from, to, bytes_max });
+                Ok(())
+            }
             Effect::State(effect) => {
                 self.observe(node)?;
                 self.state_effect(node, effect)
             }
             Effect::ReadSnapshot { peer, content, offset, len } => {
                 self.snapshot_work(node, SnapshotWork::Read { peer, content, offset, len });
+                Ok(())
+            }
+            Effect::ScrubSnapshot { content, offset, len } => {
+                self.snapshot_work(node, SnapshotWork::Scrub { content, offset, len });
+                Ok(())
+            }
+            Effect::PruneSnapshots { content } => {
+                self.snapshot_work(node, SnapshotWork::Prune { content });
                 Ok(())
             }
             Effect::StoreSnapshot { from, term, piece } => self.store_snapshot(node, from, term, piece),
@@ -260,13 +275,18 @@ impl World {
             Done::State(completion) => self.state_done(node, completion),
             Done::SnapshotPiece => self.snapshot_piece(node),
             Done::ReadLog { request, from, to, bytes_max } => {
-                let Some(running) = &self.nodes[node].running else { return Ok(()) };
-                let completion = running.log.read(request, from, to, bytes_max);
-                self.input(node, Input::Done(completion));
-                Ok(())
+                self.read_log(node, |log| log.read(request, from, to, bytes_max))
             }
+            Done::ScrubLog { from, to, bytes_max } => self.read_log(node, |log| log.scrub(from, to, bytes_max)),
             Done::Snapshot(work) => self.snapshot_worked(node, work),
         }
+    }
+
+    fn read_log(&mut self, node: usize, read: impl FnOnce(&LogWorker) -> Completion) -> Checked {
+        let Some(running) = &self.nodes[node].running else { return Ok(()) };
+        let completion = read(&running.log);
+        self.input(node, Input::Done(completion));
+        Ok(())
     }
 
     fn written(&mut self, node: usize, completion: Option<Completion>) -> Checked {
@@ -431,7 +451,7 @@ impl World {
         running.snapshot_job = None;
         self.report.snapshots_taken += u64::from(matches!(completion, Completion::SnapshotTaken { .. }));
         self.trace.line(self.now, || format!("n{node} took a snapshot: {completion:?}"));
-        if matches!(completion, Completion::SnapshotNotTaken { .. }) {
+        if matches!(completion, Completion::SnapshotNotTaken { .. } | Completion::SnapshotRefused { .. }) {
             self.reach(Milestone::SnapshotGivenUp);
         }
         self.input(node, Input::Done(completion));
@@ -452,6 +472,8 @@ impl World {
         let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
         let completion = match work {
             SnapshotWork::Read { peer, content, offset, len } => running.snapshots.read(peer, content, offset, len),
+            SnapshotWork::Scrub { content, offset, len } => running.snapshots.scrub(content, offset, len),
+            SnapshotWork::Prune { content } => running.snapshots.prune(content),
             SnapshotWork::Store { from, term, piece } => running.snapshots.store(from, term, *piece),
             SnapshotWork::Load { loaded, offer } => {
                 let completion = running.snapshots.store(offer.to, offer.term, *loaded);
@@ -527,6 +549,9 @@ fn describe(effect: &StateEffect) -> String {
     match effect {
         StateEffect::Apply { entries } => format!("apply {entries:?}"),
         StateEffect::Query { request, .. } => format!("query {}", request.0),
+        StateEffect::Barrier { request } => format!("barrier {}", request.0),
+        StateEffect::Check => "check".into(),
+        StateEffect::Reset(reset) => format!("reset to {:?}", reset.continuable),
         StateEffect::Flush => "flush".into(),
         StateEffect::TakeSnapshot { meta } => format!("take a snapshot at {}", meta.last_included_index),
         StateEffect::InstallSnapshot { meta } => format!("install the snapshot at {}", meta.last_included_index),

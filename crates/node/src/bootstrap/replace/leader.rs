@@ -17,7 +17,7 @@ use crate::{
     inbox::{Control, Inbox, Item},
     internal::probes,
     observe::{event::NodeEvent, measurements::count},
-    request::REPLACE_REQUEST,
+    request::Origin,
 };
 
 const NO_LEADER: &str =
@@ -147,7 +147,7 @@ impl Background {
         let voter = change.remove.iter().find(|id| status.membership.is_voter(**id));
         let Some(&member) = voter.or(change.remove.first()) else { return };
         let successor = successor.id;
-        match self.change_membership(REPLACE_REQUEST, change).await {
+        match self.change_membership(Origin::Replacement, change).await {
             Ok(_) => {
                 tracing::warn!(%member, %successor, "replacing a member that has lost its data");
                 count(&self.state.meter.member_replacements);

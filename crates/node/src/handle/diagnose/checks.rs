@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use coracle_core::{Index, NodeId};
-use coracle_replica::{Consistency, Input, RequestId, Wire};
+use coracle_replica::{Consistency, Input, Wire};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
@@ -17,7 +16,7 @@ use crate::{
     cluster::{applied::MemberQuestion, member_report::MemberReport, request_header::Tag},
     handle::{Group, ping::Ping},
     observe::symptoms::EVIDENCE_AGE_MAX,
-    request::{BARRIER, CHECK},
+    request::Origin,
 };
 
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,9 +115,8 @@ impl Group {
         let reading = async {
             // Otherwise, another problem explains why reads fail.
             while self.is_running() && self.raft_status().leader.is_some() && !self.raft_status().is_state_behind {
-                let request = RequestId(self.next_request().0 | BARRIER | CHECK);
                 let began = Instant::now();
-                match self.submit_as(request, Input::Query { request, query: Bytes::new(), consistency }).await {
+                match self.submit_as(Origin::Diagnosis, |request| Input::Barrier { request, consistency }).await {
                     Ok(_) if is_due => {
                         let pause = (began.elapsed() * READ_PAUSE_FACTOR).min(READ_PAUSE_MAX);
                         self.shared.checks.lock().read_at = Some(began + pause);

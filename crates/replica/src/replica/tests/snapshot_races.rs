@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use super::*;
 use crate::{
     Effect, Replica, SnapshotStreams, SnapshotWorker, StateEffect, StateWorker, Work,
-    streams::PRUNE_PEER,
     testing::{List, MemorySnapshots},
 };
 
@@ -153,8 +152,8 @@ fn pruning_cannot_overlap_the_commit_of_a_new_snapshot() {
     job.run();
 
     let content = store.latest().unwrap().unwrap().content;
-    pruner.read(PRUNE_PEER, content ^ 1, 0, 0);
+    pruner.prune(content ^ 1);
     assert_eq!(store.inner.count(), 1, "a request to prune an older snapshot deleted the new one");
-    pruner.read(PRUNE_PEER, content, 0, 0);
+    pruner.prune(content);
     assert_eq!(store.inner.count(), 0);
 }
