@@ -142,7 +142,7 @@ impl Builder {
         check_network(&process, &options, binds, &mut problems);
         problems.finish()?;
         crate::ephemeral::check(process.store.as_ref(), url.as_ref(), &options.addresses, &process.store_options)?;
-        let runtime = process.runtime.map_or_else(|| runtime::start(1), Ok)?;
+        let runtime = options.runtime.take().map_or_else(|| runtime::start(1), Ok)?;
         let transport = match process.transport {
             Some(transport) => transport,
             None => {
@@ -151,6 +151,7 @@ impl Builder {
                     .await?
             }
         };
+        options.runtime = Some(runtime);
         let group = options.group;
         let mode = options.founding.clone();
         let (store, new_store, main, beside) = blocking(move || {
@@ -174,8 +175,7 @@ impl Builder {
         .await?;
         let id = identify(&store, &options.cluster_name, Some(group), process.new_id).await?;
         let transport_options = process.transport_options;
-        let process =
-            Box::new(OwnProcess { id, options, runtime, store, transport, transport_options, new_store, beside });
+        let process = Box::new(OwnProcess { id, options, store, transport, transport_options, new_store, beside });
         Ok(PreparedNode { process, group: main })
     }
 }

@@ -239,7 +239,7 @@ impl GroupsBuilder {
         crate::ephemeral::check(process.store.as_ref(), url.as_ref(), &options.addresses, &process.store_options)?;
         // Leave half the cores to storage and to the application.
         let threads = (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, 4);
-        let runtime = process.runtime.map_or_else(|| runtime::start(threads), Ok)?;
+        let runtime = options.runtime.take().map_or_else(|| runtime::start(threads), Ok)?;
         let (transport, binds) = match process.transport {
             Some(transport) => (transport, None),
             None => {
@@ -256,7 +256,8 @@ impl GroupsBuilder {
         })
         .await?;
         identify(&store, &options.cluster_name, None, process.new_id).await?;
-        let groups = coracle_node::Groups::open_on(&runtime, options, store, transport).await?;
+        options.runtime = Some(runtime);
+        let groups = coracle_node::Groups::open(options, store, transport).await?;
         groups.set_leader_balancing(balances_leaders);
         Ok(Groups {
             groups,

@@ -46,7 +46,6 @@ pub(crate) enum Place<'a> {
 pub(crate) struct OwnProcess {
     pub(crate) id: NodeId,
     pub(crate) options: NodeOptions,
-    pub(crate) runtime: coracle_node::NodeRuntime,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) transport_options: TransportOptions,
@@ -113,11 +112,10 @@ impl Place<'_> {
     fn start(self, id: GroupId, start: StartOptions, machine: Box<dyn StateMachine>) -> Starting {
         match self {
             Place::Alone(process) => {
-                let OwnProcess { options, runtime, store, transport, transport_options, new_store, beside, .. } =
-                    *process;
+                let OwnProcess { options, store, transport, transport_options, new_store, beside, .. } = *process;
                 let bootstrapped = new_store.filter(|_| options.founding == BootstrapMode::Alone);
                 let group = async move {
-                    let group = Group::start_on(&runtime, options, start, store, transport, machine).await?;
+                    let group = Group::start(options, start, store, transport, machine).await?;
                     if let Some(url) = bootstrapped {
                         tracing::warn!(
                             "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"
@@ -130,7 +128,7 @@ impl Place<'_> {
             Place::In { groups, options, reservation } => {
                 let process = groups.groups.clone();
                 let group = async move {
-                    let started = process.start_with(*options, start, machine).await;
+                    let started = process.start(*options, start, machine).await;
                     // The group may be deleted while it replays its log.
                     drop(reservation);
                     started

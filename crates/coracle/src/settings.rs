@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use coracle_core::Config;
-use coracle_node::{BootstrapMode, IdGenerator, NodeRuntime, StartOptions};
+use coracle_node::{BootstrapMode, IdGenerator, StartOptions};
 use coracle_transport::{Address, AddressError, Transport};
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     open::{CustomTransport, GivenStore, TransportOptions},
 };
 
-/// Storage, network and runtime settings.
+/// Storage and network settings.
 #[derive(Default)]
 pub(crate) struct ProcessSettings {
     pub(crate) addresses: Vec<String>,
@@ -33,7 +33,6 @@ pub(crate) struct ProcessSettings {
     /// Whether the application has chosen the cluster name.
     pub(crate) is_named: bool,
     pub(crate) new_id: Option<IdGenerator>,
-    pub(crate) runtime: Option<NodeRuntime>,
 }
 
 /// Settings for one Raft group.
@@ -205,7 +204,7 @@ macro_rules! process_setters {
         /// the runtime that built it shuts down. Passing the current runtime saves a thread wake-up per call, and is
         /// the better choice if nothing blocks it.
         pub fn runtime(mut self, runtime: tokio::runtime::Handle) -> Self {
-            self.process.runtime = Some(runtime.into());
+            self.options.runtime = Some(runtime.into());
             self
         }
     };
@@ -396,7 +395,6 @@ macro_rules! group_setters {
         /// it until [`Node::disable_archive`](crate::Node::disable_archive). Default: none.
         pub fn archive(mut self, archive: impl $crate::internal::Archiver) -> Self {
             self.group.archiver = Some(std::sync::Arc::new(archive));
-            self.group.start.has_archive = true;
             self
         }
 

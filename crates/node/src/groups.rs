@@ -17,7 +17,6 @@ use crate::{
     io::resources::Resources,
     options::{GroupOptions, ProcessOptions, StartOptions},
     process::Process,
-    runtime::NodeRuntime,
     start::{Owner, run_on, start_group},
 };
 
@@ -58,28 +57,15 @@ impl Groups {
         store: Arc<dyn Store>,
         transport: Arc<dyn Transport>,
     ) -> Result<Groups, StartError> {
-        Ok(Groups::new(Process::open(options, store, transport, None, None).await?))
-    }
-
-    /// Like [`Groups::open`], but runs the process and all its groups on `runtime`.
-    /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
-    ///
-    /// # Errors
-    /// See [`Groups::open`].
-    pub async fn open_on(
-        runtime: &NodeRuntime,
-        options: ProcessOptions,
-        store: Arc<dyn Store>,
-        transport: Arc<dyn Transport>,
-    ) -> Result<Groups, StartError> {
-        let opening = Process::open(options, store, transport, None, Some(runtime.clone()));
-        Ok(Groups::new(runtime.enter(opening).await?))
-    }
-
-    fn new(process: Arc<Process>) -> Groups {
+        let runtime = options.runtime.clone();
+        let opening = Process::open(options, store, transport, None);
+        let process = match &runtime {
+            Some(runtime) => runtime.enter(opening).await?,
+            None => opening.await?,
+        };
         process.spawn(delete_orphans(Arc::downgrade(&process), process.host.clone()));
         process.spawn(balance(process.host.clone(), process.is_balancing.subscribe()));
-        Groups { process }
+        Ok(Groups { process })
     }
 
     /// Reserves a group that this process does not host yet. Hold the reservation until the group has started.
@@ -97,17 +83,9 @@ impl Groups {
     /// Groups can start concurrently, and can be restarted after a shutdown.
     ///
     /// # Errors
-    /// Fails if the options conflict with the store or another group, if the peers reject this node, or on a storage or
-    /// operating system error.
-    pub async fn start(&self, options: GroupOptions, machine: Box<dyn StateMachine>) -> Result<Group, StartError> {
-        self.start_with(options, StartOptions::default(), machine).await
-    }
-
-    /// Like [`Groups::start`], with additional startup options.
-    ///
-    /// # Errors
-    /// See [`Groups::start`]. Also fails if the bootstrap times out.
-    pub async fn start_with(
+    /// Fails if the options conflict with the store or another group, if the peers reject this node, if the bootstrap
+    /// times out, or on a storage or operating system error.
+    pub async fn start(
         &self,
         options: GroupOptions,
         start: StartOptions,
@@ -115,10 +93,7 @@ impl Groups {
     ) -> Result<Group, StartError> {
         let span = tracing::info_span!("node", id = %self.id(), group = %options.group);
         let starting = start_group(self.process.clone(), options, start, machine, Owner::Groups, None);
-        match self.process.runtime() {
-            Some(runtime) => run_on(&runtime, starting.instrument(span)).await,
-            None => starting.instrument(span).await,
-        }
+        run_on(self.process.runtime(), starting.instrument(span)).await
     }
 
     /// Returns this process's node ID, which all its groups share.
@@ -176,7 +151,6 @@ impl Groups {
     ///
     /// # Errors
     /// Fails if the identity cannot be written, or after shutdown.
-    #[doc(hidden)]
     pub fn record_cluster(&self, group: GroupId, cluster: ClusterId, format: u32) -> Result<(), StartError> {
         let Resources { store, identity, .. } = self.process.resources()?;
         identity.raise_format(&*store, format)?;

@@ -21,7 +21,7 @@
 //! use std::{sync::Arc, time::Duration};
 //!
 //! use bytes::Bytes;
-//! use coracle_node::{Consistency, Group, NodeOptions};
+//! use coracle_node::{Consistency, Group, NodeOptions, StartOptions};
 //! use coracle_storage::{InMemory, Machine};
 //! use coracle_storage_memory::MemoryStore;
 //! use coracle_transport_memory::MemoryNetwork;
@@ -47,7 +47,8 @@
 //!
 //! let options = NodeOptions::new("boats", vec!["/memory/1".parse()?]);
 //! let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(MemoryNetwork::new().transport()));
-//! let node = Group::start(options, store, transport, Box::new(InMemory::new(Register(Bytes::new())))).await?;
+//! let machine = Box::new(InMemory::new(Register(Bytes::new())));
+//! let node = Group::start(options, StartOptions::default(), store, transport, machine).await?;
 //! node.wait_for_leader(Duration::from_secs(60)).await.ok_or("no leader")?;
 //! node.propose("coracle").await?;
 //! assert_eq!(node.query("", Consistency::Linearizable).await?.data, "coracle");

@@ -14,6 +14,7 @@ use crate::{
     error::Configuration,
     io::disk_reserve::DiskReserve,
     observe::observers::Observers,
+    runtime::NodeRuntime,
 };
 
 /// First group number that applications cannot use: group `g` stores its side log as group `g + SIDE_LOGS`.
@@ -87,12 +88,14 @@ pub struct ProcessOptions {
     pub addresses: Vec<Address>,
     /// Addresses to listen on. If empty, the process listens on `addresses`.
     pub bind: Vec<Address>,
+    /// The runtime for the process and all its groups; see [`NodeOptions::runtime`]. Default: the caller's.
+    pub runtime: Option<NodeRuntime>,
 }
 
 impl ProcessOptions {
     /// Returns options for a process in the cluster `cluster_name` that listens on `addresses`.
     pub fn new(cluster_name: impl Into<String>, addresses: Vec<Address>) -> ProcessOptions {
-        ProcessOptions { cluster_name: cluster_name.into(), addresses, bind: Vec::new() }
+        ProcessOptions { cluster_name: cluster_name.into(), addresses, bind: Vec::new(), runtime: None }
     }
 
     /// Validates the options, except for the addresses, and returns every problem.
@@ -158,6 +161,11 @@ pub struct NodeOptions {
     pub addresses: Vec<Address>,
     /// Addresses to listen on. If empty, the node listens on `addresses`.
     pub bind: Vec<Address>,
+    /// The runtime that the node runs on. Default: the caller's.
+    ///
+    /// If it has its own threads, the node still stops when the caller's runtime shuts down. A socket transport runs on
+    /// the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
+    pub runtime: Option<NodeRuntime>,
     /// The address that clients use to reach this node, included in leader redirects. May be empty.
     pub client_address: String,
     /// The way a node with an empty store bootstraps or joins its cluster.
@@ -186,6 +194,7 @@ impl NodeOptions {
             cluster_name: cluster_name.into(),
             addresses,
             bind: Vec::new(),
+            runtime: None,
             client_address: String::new(),
             founding: BootstrapMode::Alone,
             join_role: JoinRole::Voter,
@@ -206,7 +215,12 @@ impl NodeOptions {
 
     /// Splits the options into process and group options.
     pub(crate) fn split(self) -> (ProcessOptions, GroupOptions) {
-        let process = ProcessOptions { cluster_name: self.cluster_name, addresses: self.addresses, bind: self.bind };
+        let process = ProcessOptions {
+            cluster_name: self.cluster_name,
+            addresses: self.addresses,
+            bind: self.bind,
+            runtime: self.runtime,
+        };
         let group = GroupOptions {
             group: self.group,
             client_address: self.client_address,
@@ -261,8 +275,8 @@ pub struct StartOptions {
     /// Tells whether the cluster has users. While it does, a node needs a peer certificate to add itself. The `coracle`
     /// crate sets it. Default: none.
     pub users: Option<UserSource>,
-    /// Rejects the bytes that the state machine would not accept as a command.
-    #[doc(hidden)]
+    /// Rejects the bytes that the state machine would not accept as a command, with the reason. The `coracle` crate sets
+    /// it for typed state machines. Default: none.
     pub command_check: Option<CommandCheck>,
 }
 

@@ -68,12 +68,12 @@ impl Process {
     /// Creates or reads the store's identity, and listens for peers. `group` is the group that the process will host,
     /// if there is only one.
     pub(crate) async fn open(
-        options: ProcessOptions,
+        mut options: ProcessOptions,
         store: Arc<dyn Store>,
         transport: Arc<dyn Transport>,
         group: Option<GroupId>,
-        runtime: Option<NodeRuntime>,
     ) -> Result<Arc<Process>, StartError> {
+        let runtime = options.runtime.take();
         validate(&options)?;
         let boot_nonce = identity::random()?;
         let mut guard = CloseOnDrop { store: Some(store.clone()), transport: None, runtime: runtime.clone() };

@@ -57,33 +57,16 @@ impl Group {
     /// within a tokio runtime that has time enabled.
     ///
     /// # Errors
-    /// Fails if the options do not match the store, if the peers reject this node, or on a storage, transport or
-    /// operating system error.
+    /// Fails if the options do not match the store, if the peers reject this node, if the bootstrap times out, or on a
+    /// storage, transport or operating system error.
     pub async fn start(
-        options: NodeOptions,
-        store: Arc<dyn Store>,
-        transport: Arc<dyn Transport>,
-        machine: Box<dyn StateMachine>,
-    ) -> Result<Group, StartError> {
-        start_single(options, StartOptions::default(), None, store, transport, machine).await
-    }
-
-    /// Like [`Group::start`], but takes additional startup options and runs on `runtime`.
-    /// If `runtime` has its own threads, the node still stops when the current runtime shuts down.
-    /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
-    ///
-    /// # Errors
-    /// See [`Group::start`]. Also fails if the bootstrap times out.
-    pub async fn start_on(
-        runtime: &NodeRuntime,
         options: NodeOptions,
         start: StartOptions,
         store: Arc<dyn Store>,
         transport: Arc<dyn Transport>,
         machine: Box<dyn StateMachine>,
     ) -> Result<Group, StartError> {
-        let starting = start_single(options, start, Some(runtime.clone()), store, transport, machine);
-        run_on(runtime, starting).await
+        run_on(options.runtime.clone(), start_single(options, start, store, transport, machine)).await
     }
 
     pub(crate) fn background(&self) -> Background {
@@ -102,7 +85,6 @@ impl Group {
 async fn start_single(
     options: NodeOptions,
     start: StartOptions,
-    runtime: Option<NodeRuntime>,
     store: Arc<dyn Store>,
     transport: Arc<dyn Transport>,
     machine: Box<dyn StateMachine>,
@@ -113,7 +95,7 @@ async fn start_single(
         return Err(Configuration::Invalid { what: "hibernation requires a process with `Groups`".to_owned() }.into());
     }
     let addresses = texts(&process.addresses);
-    let opening = Process::open(process, store, transport, Some(options.group), runtime);
+    let opening = Process::open(process, store, transport, Some(options.group));
     let process = match start.bootstrap_timeout {
         None => opening.await?,
         // Only failing to resolve the node's own host name takes this long.
@@ -479,12 +461,13 @@ async fn recover_replica(
     recovering.await
 }
 
-/// Starts a node on `runtime`. If that runtime has its own threads, the node also stops when the caller's runtime shuts
-/// down. A leftover handle would otherwise keep its port and its store open.
+/// Starts a node on `runtime`, or else on the caller's. If that runtime has its own threads, the node also stops when
+/// the caller's runtime shuts down. A leftover handle would otherwise keep its port and its store open.
 pub(crate) async fn run_on(
-    runtime: &NodeRuntime,
+    runtime: Option<NodeRuntime>,
     starting: impl Future<Output = Result<Group, StartError>>,
 ) -> Result<Group, StartError> {
+    let Some(runtime) = runtime else { return starting.await };
     let node = runtime.enter(starting).await?;
     if runtime.is_dedicated() {
         let end = ShutDownOnDrop(node.shared.inbox.clone());

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use common::{Count, DEADLINE, stores};
 use coracle_core::{EntryBatch, GroupId, Index};
-use coracle_node::{GroupOptions, Groups, ProcessOptions};
+use coracle_node::{GroupOptions, Groups, ProcessOptions, StartOptions};
 use coracle_storage::{Applied, InMemory, MachineRoles, Result, SnapshotSource, StateMachine};
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
@@ -66,7 +66,7 @@ async fn a_hundred_groups_share_at_most_seven_threads() {
     let mut nodes = Vec::new();
     for group in 1..=100 {
         let machine = Box::new(Slow(InMemory::new(Count::default())));
-        nodes.push(process.start(GroupOptions::new(GroupId(group)), machine).await.unwrap());
+        nodes.push(process.start(GroupOptions::new(GroupId(group)), StartOptions::default(), machine).await.unwrap());
     }
     for node in &nodes {
         node.wait_for_leader(DEADLINE).await.expect("the node becomes the leader");

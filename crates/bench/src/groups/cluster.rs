@@ -18,7 +18,7 @@ use coracle::{
     storage::{InMemory, Machine},
     transport::Address,
 };
-use coracle_node::{BootstrapMode, Group, Groups, ProcessOptions};
+use coracle_node::{BootstrapMode, Group, Groups, ProcessOptions, StartOptions};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -145,7 +145,9 @@ async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Group>, Fa
         let process = process.clone();
         let mut options = GroupOptions::new(GroupId(number));
         options.founding = BootstrapMode::Peers((1..=3).map(Address::memory).collect());
-        starting.spawn(async move { process.start(options, Box::new(InMemory::new(Sum::default()).inline())).await });
+        starting.spawn(async move {
+            process.start(options, StartOptions::default(), Box::new(InMemory::new(Sum::default()).inline())).await
+        });
     }
     let started: Result<Vec<Group>, _> = starting.join_all().await.into_iter().collect();
     let nodes = started?;

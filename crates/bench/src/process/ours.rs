@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_node::{BootstrapMode, Group, NodeOptions};
+use coracle_node::{BootstrapMode, Group, NodeOptions, StartOptions};
 use coracle_storage::{InMemory, Machine};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Address;
@@ -56,7 +56,14 @@ impl Subject for Ours {
             let options = options(settings, at);
             let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(network.transport()));
             starting.spawn(async move {
-                Group::start(options, store, transport, Box::new(InMemory::new(Sum::default()).inline())).await
+                Group::start(
+                    options,
+                    StartOptions::default(),
+                    store,
+                    transport,
+                    Box::new(InMemory::new(Sum::default()).inline()),
+                )
+                .await
             });
         }
         let nodes: Result<Vec<Group>, _> = starting.join_all().await.into_iter().collect();

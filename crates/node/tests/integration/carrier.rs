@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId, SideMessage};
-use coracle_node::{DiskReserve, Group, NodeRuntime, RequestError, StartOptions};
+use coracle_node::{DiskReserve, Group, RequestError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::{
     Address, Frame, GroupHello, Hello, Host, Peer, PeerStats, Refusal, RefusalScope, RemoteProcess, Sent, Transport,
@@ -14,7 +14,6 @@ use coracle_transport::{
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
 use coracle_wait::until;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 
 use crate::common::{Count, DEADLINE, DiskStore, options};
 
@@ -113,8 +112,7 @@ async fn start(network: &MemoryNetwork, at: u64, has_carrier: bool, received: &R
     start.disk_reserve = Some(DiskReserve::new(None, |_| coracle_storage::Growth::Any));
     let store = Arc::new(DiskStore { has_volume: true, ..DiskStore::new() });
     let machine = Box::new(InMemory::new(Count::default()));
-    let runtime = NodeRuntime::from(Handle::current());
-    Group::start_on(&runtime, options(at, 2), start, store, transport, machine).await.unwrap()
+    Group::start(options(at, 2), start, store, transport, machine).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

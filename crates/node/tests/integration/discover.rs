@@ -6,12 +6,12 @@ use crate::{
     common::{Count, cluster, options, start, stores},
     join::spawn_start,
 };
-use coracle_node::{BootstrapMode, DiscoveredNodes, Group, NodeOptions, NodeRuntime, StartError, StartOptions};
+use coracle_node::{BootstrapMode, DiscoveredNodes, Group, NodeOptions, StartError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
-use tokio::{runtime::Handle, sync::watch};
+use tokio::sync::watch;
 
 /// Returns the options of a node at `/memory/AT` that searches at the addresses in the channel.
 fn searching(at: u64, found: &watch::Sender<Vec<Address>>, founders: usize) -> NodeOptions {
@@ -72,9 +72,9 @@ async fn search_without_enough_founders_times_out_with_their_number() {
     let (found, _) = watch::channel(vec![Address::memory(1), Address::memory(9)]);
     let mut further = StartOptions::default();
     further.bootstrap_timeout = Some(Duration::from_millis(500));
-    let (runtime, machine) = (NodeRuntime::from(Handle::current()), Box::new(InMemory::new(Count::default())));
+    let machine = Box::new(InMemory::new(Count::default()));
     let transport = Arc::new(network.transport());
-    let starting = Group::start_on(&runtime, searching(1, &found, 3), further, store, transport, machine);
+    let starting = Group::start(searching(1, &found, 3), further, store, transport, machine);
     let error = starting.await.unwrap_err();
     assert!(matches!(error, StartError::BootstrapTimeout { .. }), "{error}");
     let text = error.to_string();

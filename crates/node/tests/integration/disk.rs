@@ -12,7 +12,7 @@ use std::{
 
 use crate::common::{DEADLINE, Mode, cluster, options, start, stores};
 use bytes::Bytes;
-use coracle_node::{Consistency, Detail, Group, Observation, RequestError, StopReason};
+use coracle_node::{Consistency, Detail, Group, Observation, RequestError, StartOptions, StopReason};
 use coracle_storage::{InMemory, Machine};
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
@@ -120,7 +120,8 @@ async fn c18_inline_state_begins_a_snapshot_outside_the_event_loop() {
     let (witness, threads) = mpsc::channel();
     let machine = Box::new(InMemory::new(Witness(witness)).inline());
     let transport = Arc::new(MemoryNetwork::new().transport());
-    let node = Group::start(options(1, 1), stores(1).remove(0), transport, machine).await.unwrap();
+    let node =
+        Group::start(options(1, 1), StartOptions::default(), stores(1).remove(0), transport, machine).await.unwrap();
     node.propose("x").await.unwrap();
     node.snapshot().await.unwrap();
     assert_ne!(threads.try_iter().last().unwrap(), thread::current().id());

@@ -9,13 +9,13 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{ClusterId, Index, Term};
 use coracle_node::{
-    Consistency, Detail, External, ExternalError, ExternalState, Group, NodeEvent, NodeOptions, NodeRuntime,
-    Observation, Observer, RequestError, StartError, StartOptions, StopReason,
+    Consistency, Detail, External, ExternalError, ExternalState, Group, NodeEvent, NodeOptions, Observation, Observer,
+    RequestError, StartError, StartOptions, StopReason,
 };
 use coracle_storage::{LoadedState, StatePosition};
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
-use tokio::{runtime::Handle, time::timeout};
+use tokio::time::timeout;
 
 use crate::common::{DEADLINE, DiskStore, options, stores};
 
@@ -100,8 +100,8 @@ async fn start(
 ) -> Result<(Group, Observer), StartError> {
     let further = StartOptions::default();
     let observer = further.observers.observe(Detail::Changes, 1000);
-    let (runtime, transport) = (NodeRuntime::from(Handle::current()), Arc::new(network.transport()));
-    let starting = Group::start_on(&runtime, options, further, store.clone(), transport, Box::new(machine));
+    let transport = Arc::new(network.transport());
+    let starting = Group::start(options, further, store.clone(), transport, Box::new(machine));
     let node = timeout(DEADLINE, starting).await.expect("the start ends in time")?;
     Ok((node, observer))
 }

@@ -10,7 +10,8 @@ use std::{
 use crate::common::{Count, DEADLINE, DiskStore, Mode, stores, warnings::Warnings};
 use coracle_core::{GroupId, Index};
 use coracle_node::{
-    BootstrapMode, Configuration, Consistency, Group, GroupOptions, Groups, ProcessOptions, StartError, StopReason,
+    BootstrapMode, Configuration, Consistency, Group, GroupOptions, Groups, ProcessOptions, StartError, StartOptions,
+    StopReason,
 };
 use coracle_storage::{InMemory, Store};
 use coracle_storage_memory::MemoryStore;
@@ -44,7 +45,7 @@ fn options(group: u64, of: u64) -> GroupOptions {
 }
 
 async fn start(groups: &Groups, options: GroupOptions) -> Result<Group, StartError> {
-    let starting = groups.start(options, Box::new(InMemory::new(Count::default())));
+    let starting = groups.start(options, StartOptions::default(), Box::new(InMemory::new(Count::default())));
     tokio::time::timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 

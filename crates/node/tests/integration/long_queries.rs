@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{EntryBatch, Index};
-use coracle_node::{Group, StopReason};
+use coracle_node::{Group, StartOptions, StopReason};
 use coracle_replica::Consistency;
 use coracle_storage::{
     Applied, InMemory, MachineCall, MachineRoles, Queried, QueryJob, Result, SnapshotReader, SnapshotSource,
@@ -99,7 +99,8 @@ async fn start(is_inline: bool, count: usize) -> (Group, Arc<Jobs>, JoinSet<Opti
     let jobs = Arc::new(Jobs::default());
     let machine = Box::new(Machine { count: InMemory::new(Count::default()), jobs: jobs.clone(), is_inline });
     let transport = Arc::new(MemoryNetwork::new().transport());
-    let node = Group::start(options(1, 1), stores(1).remove(0), transport, machine).await.unwrap();
+    let node =
+        Group::start(options(1, 1), StartOptions::default(), stores(1).remove(0), transport, machine).await.unwrap();
     node.wait_for_leader(DEADLINE).await.unwrap();
     node.propose("x").await.unwrap();
     let mut queries = JoinSet::new();

@@ -5,7 +5,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, MembershipChange, NodeId, NodeRecord, RejectReason};
-use coracle_node::{Group, JoinRole, MemberRequestError, MembershipError, NodeRole, TransferError};
+use coracle_node::{Group, JoinRole, MemberRequestError, MembershipError, NodeRole, StartOptions, TransferError};
 use coracle_storage::InMemory;
 use coracle_transport::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError};
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
@@ -56,7 +56,7 @@ async fn with_alias(network: &MemoryNetwork, transport: impl Transport + 'static
     aliased.bind = aliased.addresses.clone();
     aliased.addresses.insert(0, Address::memory(ALIAS));
     let machine = Box::new(InMemory::new(Count::default()));
-    let first = Group::start(options(1, 2), stores[0].clone(), Arc::new(transport), machine);
+    let first = Group::start(options(1, 2), StartOptions::default(), stores[0].clone(), Arc::new(transport), machine);
     tokio::try_join!(first, start(network, &stores[1], aliased)).unwrap()
 }
 
@@ -199,7 +199,7 @@ async fn leader_that_takes_no_forwarded_calls_is_named_in_the_error() {
     let (network, stores) = (MemoryNetwork::new(), stores(2));
     let (transport, machine) =
         (Arc::new(Meddling::UnreadyPeers.on(&network)), Box::new(InMemory::new(Count::default())));
-    let first = Group::start(options(1, 2), stores[0].clone(), transport, machine);
+    let first = Group::start(options(1, 2), StartOptions::default(), stores[0].clone(), transport, machine);
     let (first, second) = tokio::try_join!(first, start(&network, &stores[1], options(2, 2))).unwrap();
     let leader = second.transfer(Some(second.id())).await.ok();
     until("the follower knows the leader", || first.status().leader == leader).await;

@@ -9,13 +9,13 @@ use crate::{
 use coracle_core::{NodeId, Role};
 use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Consistency, Detail, Group, JoinRole, LeaveOutError, NodeOptions,
-    NodeRuntime, Observation, Observer, StartError, StartOptions, StopReason,
+    Observation, Observer, StartError, StartOptions, StopReason,
 };
 use coracle_storage::InMemory;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 use coracle_wait::until;
-use tokio::{runtime::Handle, time::timeout};
+use tokio::time::timeout;
 
 /// Starts a node with further options on the runtime of the test.
 async fn start_with(
@@ -24,9 +24,9 @@ async fn start_with(
     options: NodeOptions,
     further: StartOptions,
 ) -> Result<Group, StartError> {
-    let (runtime, machine) = (NodeRuntime::from(Handle::current()), Box::new(InMemory::new(Count::default())));
+    let machine = Box::new(InMemory::new(Count::default()));
     let transport = Arc::new(network.transport());
-    let starting = Group::start_on(&runtime, options, further, store.clone(), transport, machine);
+    let starting = Group::start(options, further, store.clone(), transport, machine);
     timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 

@@ -15,7 +15,7 @@ use std::{
 use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index, RejectReason};
-use coracle_node::{Consistency, Detail, Group, Observation, Pipeline, Reply, RequestError};
+use coracle_node::{Consistency, Detail, Group, Observation, Pipeline, Reply, RequestError, StartOptions};
 use coracle_storage::{Applied, MachineCall, MachineRoles, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
@@ -157,7 +157,8 @@ async fn start_failing() -> (Group, Arc<AtomicUsize>) {
     let queries = Arc::new(AtomicUsize::new(0));
     let machine = Box::new(Failing { applied: Index::ZERO, has_failed: false, queries: queries.clone() });
     let transport = Arc::new(MemoryNetwork::new().transport());
-    let starting = Group::start(options(1, 1), Arc::new(MemoryStore::new()), transport, machine);
+    let starting =
+        Group::start(options(1, 1), StartOptions::default(), Arc::new(MemoryStore::new()), transport, machine);
     let node = tokio::time::timeout(DEADLINE, starting).await.unwrap().unwrap();
     leading(slice::from_ref(&node)).await;
     (node, queries)

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index, LogRead};
-use coracle_node::{BootstrapMode, Group, NodeEvent, NodeOptions, Observation, Observer, StartError};
+use coracle_node::{BootstrapMode, Group, NodeEvent, NodeOptions, Observation, Observer, StartError, StartOptions};
 use coracle_storage::{
     Closable, DiskMeasurement, Durability, Identity, InMemory, KvStore, LogBatch, LogStore, Machine, RecoveredLog,
     RemoteStore, RequiredFiles, Result, SnapshotStore, StorageError, Store, StoreRoles, Volume,
@@ -243,7 +243,8 @@ pub(crate) async fn start<S: Store + 'static>(
 ) -> std::result::Result<Group, StartError> {
     // Some tests pause the clock after the start, and it would jump while a worker thread answers.
     let machine = Box::new(InMemory::new(Count::default()).inline());
-    let starting = Group::start(options, store.clone(), Arc::new(network.transport()), machine);
+    let starting =
+        Group::start(options, StartOptions::default(), store.clone(), Arc::new(network.transport()), machine);
     tokio::time::timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
 
