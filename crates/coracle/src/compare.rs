@@ -15,6 +15,7 @@ use coracle_level::{
 use coracle_node::{
     NodeEvent, WeakGroup,
     internal::{hash_details, set_hash_details},
+    internal::{propose_unchecked, publish_event},
 };
 use futures_util::future::{join_all, try_join};
 use tokio::time::{Instant, sleep, timeout};
@@ -64,7 +65,7 @@ pub(crate) async fn run(node: WeakGroup, feed: ComparisonFeed, options: Comparer
             set_hash_details(&node, feed.details());
             probes::COMPARISON_PROPOSAL.widen();
             // The comparer proposes the command again unless it takes effect.
-            let _ = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await;
+            let _ = timeout(PROPOSAL_TIMEOUT, propose_unchecked(&node, command)).await;
             continue;
         }
         let is_busy = comparer.is_busy();
@@ -137,7 +138,7 @@ fn log(node: &coracle_node::Group, comparison: &Comparison, has_warned: &mut boo
             verdict,
             "{reason}; that is harmless for sets, heaps and database files, but not for lists"
         );
-        node.publish_event(NodeEvent::ComparisonInconclusive { reason });
+        publish_event(node, NodeEvent::ComparisonInconclusive { reason });
     } else if comparison.verdict == Verdict::Inconclusive {
         tracing::info!(revision, verdict, "compared replicas, apart from their external states");
     } else if comparison.verdict == Verdict::Agreed {
@@ -227,7 +228,7 @@ impl Node {
         self.require_leader().await?;
         let failed = |why: &dyn std::fmt::Display| Error::Unavailable(format!("cannot start the comparison: {why}"));
         let proposed =
-            timeout(PROPOSAL_TIMEOUT, self.group().propose_unchecked(encode_comparison_start(trusts_majority))).await;
+            timeout(PROPOSAL_TIMEOUT, propose_unchecked(self.group(), encode_comparison_start(trusts_majority))).await;
         let reply = proposed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         match decode_reply(&reply.data)? {
             CommandReply::Committed(committed) => Ok(committed.revision),

@@ -175,7 +175,7 @@ pub use coracle_transport_tcp::{StreamTransport, TcpOptions};
 pub mod internal {
     pub mod probes;
 
-    pub use coracle_node::internal::{ArchiveHandle, OtherGroups, Pinned, UploadRequest, lost_writes};
+    pub use coracle_node::internal::{ArchiveHandle, OtherGroups, Pinned, UploadRequest, lost_writes, publish_event};
 
     pub use crate::{
         archive::{

@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_level::internal::ReplyExpiry;
-use coracle_node::{Consistency, Group, RequestError, WeakGroup};
+use coracle_node::{Consistency, Group, RequestError, WeakGroup, internal::propose_unchecked};
 use tokio::time::{sleep, timeout};
 
 /// A reply lasts for at least one interval, and at most two.
@@ -32,7 +32,7 @@ pub(crate) async fn run(node: WeakGroup) {
 
 async fn expire(node: &Group, expiry: ReplyExpiry) -> Result<(), RequestError> {
     if node.query(expiry.encode(), Consistency::Stale).await?.data == ReplyExpiry::response(true) {
-        node.propose_unchecked(expiry.encode()).await?;
+        propose_unchecked(node, expiry.encode()).await?;
     }
     Ok(())
 }

@@ -95,8 +95,6 @@ pub use handle::{
 };
 pub use host::Reservation;
 pub use io::disk_reserve::{DiskReserve, DiskUsage};
-#[doc(hidden)]
-pub use io::external::ExternalDriver;
 pub use io::external::{External, ExternalError, ExternalState};
 pub use io::identity::IdGenerator;
 pub use observe::diagnosis::{Diagnosis, Problem, ProblemKind, Severity};
@@ -128,8 +126,11 @@ pub mod internal {
             admin::snapshot_keeping_log,
             archive::{ArchiveHandle, change_archive_record},
             hash_details::{hash_details, set_hash_details},
+            inspect::publish_event,
             other_groups::OtherGroups,
+            propose_unchecked,
         },
         inbox::Pinned,
+        io::external::ExternalDriver,
     };
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, MemberRole, Membership, NodeId, NodeRecord, Status};
-use coracle_node::{Group, WeakGroup};
+use coracle_node::{Group, WeakGroup, internal::propose_unchecked};
 use coracle_typed::{
     internal::{Link, StoreRecord},
     wire::Command,
@@ -101,7 +101,7 @@ impl Creation {
 
 /// Returns whether the command was applied. If not, the next round repeats it.
 async fn propose(main: &Group, command: Command<'_>) -> bool {
-    matches!(timeout(PROPOSAL_TIMEOUT, main.propose_unchecked(command.encode())).await, Ok(Ok(_)))
+    matches!(timeout(PROPOSAL_TIMEOUT, propose_unchecked(main, command.encode())).await, Ok(Ok(_)))
 }
 
 fn first_membership(main: &Status, cluster: ClusterId) -> Membership {

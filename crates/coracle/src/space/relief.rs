@@ -19,7 +19,7 @@ use coracle_level::{
     store::WriteRequest,
     wire::{CommandReply, decode_reply, encode_update_of},
 };
-use coracle_node::{Group, WeakGroup};
+use coracle_node::{Group, WeakGroup, internal::propose_unchecked};
 use coracle_storage::internal::{DiskPolicy, simulator::limit};
 use futures_util::future::select;
 use tokio::{
@@ -84,7 +84,7 @@ async fn ask_to_discard(node: WeakGroup, feed: ComparisonFeed) {
         if status.membership.has_majority_without(status.id)
             && let Some(command) = request.poll(now())
         {
-            if let Ok(Ok(reply)) = timeout(PROPOSAL_TIMEOUT, node.propose_unchecked(command)).await
+            if let Ok(Ok(reply)) = timeout(PROPOSAL_TIMEOUT, propose_unchecked(&node, command)).await
                 && let Ok(CommandReply::Committed(committed)) = decode_reply(&reply.data)
             {
                 request.on_reply(now(), committed.revision.0);

@@ -11,7 +11,9 @@ use coracle_level::{
     internal::Backoff,
     store::{IdempotencyKey, SessionId},
 };
-use coracle_node::{Consistency, Group, RequestError, WeakGroup, internal::snapshot_keeping_log};
+use coracle_node::{
+    Consistency, Group, RequestError, WeakGroup, internal::propose_unchecked, internal::snapshot_keeping_log,
+};
 use coracle_typed::{
     internal::{Encoding, Link},
     wire::{Command, Query},
@@ -110,7 +112,7 @@ async fn propose(node: &Group, link: &Link) -> Result<(), RequestError> {
         return Err(RequestError::Rejected(RejectReason::ChangeInProgress));
     }
     probes::TYPED_CHORE.widen();
-    node.propose_unchecked(chore.encode()).await?;
+    propose_unchecked(node, chore.encode()).await?;
     if let Command::Skip(index) = chore {
         tracing::warn!(node = %node.id(), %index, "recorded in the log that all replicas skip an entry");
     }
@@ -129,7 +131,7 @@ pub(super) async fn prepare(node: &Group, link: &Link, deadline: &OnceLock<Insta
     // Other replicas need this version to tell a field that they have removed from one that was added.
     let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
     if recorded.is_some_and(|version| version != link.supported()) {
-        node.propose_unchecked(Command::Announce(node.id(), link.supported()).encode()).await?;
+        propose_unchecked(node, Command::Announce(node.id(), link.supported()).encode()).await?;
     }
     // A group that is in use stays in service while the background task stores its initial state.
     if link.initial().is_unused() {
@@ -150,7 +152,7 @@ async fn migrate_new_cluster(node: &Group, link: &Link, deadline: Instant) -> Re
         tracing::warn!(node = %node.id(), %member, "the new cluster starts at version 1, because a member has announced no later one");
     }
     if let Some(migration @ Command::Migrate(_)) = link.chore(node.id()) {
-        node.propose_unchecked(migration.encode()).await?;
+        propose_unchecked(node, migration.encode()).await?;
         catch_up(node).await?;
     }
     Ok(())
@@ -173,12 +175,12 @@ async fn record_initial_state(node: &Group, link: &Link) -> Result<(), RequestEr
             // A new cluster may be about to switch its format, which saves the snapshot, and a command waits for that. No
             // session has this ID, so the command changes nothing.
             let nothing = Command::Touch(IdempotencyKey { session: SessionId(0), sequence: 1, floor: 0 });
-            node.propose_unchecked(nothing.encode()).await?;
+            propose_unchecked(node, nothing.encode()).await?;
         }
         catch_up(node).await?;
     }
     if let Some(entry) = link.initial_entry() {
-        match node.propose_unchecked(entry).await {
+        match propose_unchecked(node, entry).await {
             Ok(_) => catch_up(node).await?,
             Err(RequestError::TooLarge { .. }) => {}
             Err(error) => return Err(error),

@@ -9,7 +9,7 @@ use coracle_level::{
     internal::{AttemptError, Failure},
     store::{IdempotencyKey, SessionId},
 };
-use coracle_node::Consistency;
+use coracle_node::{Consistency, internal::propose_unchecked};
 use coracle_typed::{
     Protocol,
     internal::{Encoding, reencode},
@@ -132,7 +132,7 @@ impl Gateway {
     /// Opens a session with this node's limits.
     pub async fn open_session(&self, author: Author) -> Result<SessionId> {
         self.prepare().await?;
-        let opened = self.0.node().propose_unchecked(Command::Open(self.0.limits).encode_for(author.owner())).await;
+        let opened = propose_unchecked(self.0.node(), Command::Open(self.0.limits).encode_for(author.owner())).await;
         let reply = opened.map_err(|error| self.error(error.into()))?;
         match Response::decode(&reply.data) {
             Some(Response::Done(_)) => Ok(SessionId(reply.index.0)),
@@ -205,7 +205,7 @@ impl Gateway {
                 "the command has version {version} in the client, but {own_version} on this node, and member {node} is only known to support version {supported}; upgrade or remove it"
             )));
         }
-        let proposed = self.0.node().propose_unchecked(Command::Migrate(own_version).encode()).await;
+        let proposed = propose_unchecked(self.0.node(), Command::Migrate(own_version).encode()).await;
         let reply = proposed.map_err(|error| self.error(FailedAttempt::from(error).ignoring_effect()))?;
         let migrated = encoded_reply(own_version, &reply.data).map(drop);
         migrated.map_err(|error| Error::Unavailable(format!("cannot migrate the state: {error}")))
@@ -264,7 +264,7 @@ impl Gateway {
         if key.floor >= key.sequence {
             return Err(Error::Protocol("invalid idempotency key: the floor must be below the sequence".to_owned()));
         }
-        let proposed = self.0.node().propose_unchecked(command.encode_for(author.restricted_to())).await;
+        let proposed = propose_unchecked(self.0.node(), command.encode_for(author.restricted_to())).await;
         let response = proposed.map_err(|error| self.error(error.into()))?.data;
         self.check_session(key, &response).map(|()| response)
     }

@@ -5,7 +5,7 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_level::{HandleOptions, internal::AttemptError};
-use coracle_node::Consistency;
+use coracle_node::{Consistency, internal::propose_unchecked};
 use coracle_typed::{
     Protocol,
     internal::Encoding,
@@ -117,7 +117,7 @@ impl<M: Protocol> TypedHandle<M> {
                 Box::pin(self.client.prepare(&self.options)).await?;
             }
             let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
-            match self.client.node().propose_unchecked(command).await {
+            match propose_unchecked(self.client.node(), command).await {
                 Ok(response) => decode_reply(encoding, version, &response.data),
                 Err(error) => Err(self.client.error(error.into())),
             }

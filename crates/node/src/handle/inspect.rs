@@ -127,12 +127,6 @@ impl Group {
         self.shared.state.meter.is_rebuilding.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Publishes a state machine event to the node's observers.
-    #[doc(hidden)]
-    pub fn publish_event(&self, event: NodeEvent) {
-        self.shared.inbox.push([Item::Event(Box::new(event))]);
-    }
-
     /// Returns the term and index of the last log entry, as last published.
     ///
     /// After quorum loss, the node with the highest pair holds every committed entry that the other survivors hold.
@@ -253,4 +247,9 @@ fn progress(peer: &Progress) -> PeerProgress {
         is_active: peer.is_active,
         is_installing: peer.is_installing,
     }
+}
+
+/// Publishes an event from another Coracle crate to the node's observers.
+pub fn publish_event(node: &Group, event: NodeEvent) {
+    node.shared.inbox.push([Item::Event(Box::new(event))]);
 }

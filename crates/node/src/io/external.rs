@@ -20,7 +20,6 @@ use coracle_storage::{
     StorageError,
 };
 
-#[doc(hidden)]
 pub use self::driver::ExternalDriver;
 pub(crate) use self::link::ExternalLink;
 

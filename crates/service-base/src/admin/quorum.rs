@@ -2,7 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
-use coracle::{Detail, Node, NodeEvent, NodeRole, Observer};
+use coracle::{Detail, Node, NodeEvent, NodeRole, Observer, internal::publish_event};
 use coracle_listener::LeaderStatus;
 use tokio::{sync::watch, time::timeout};
 
@@ -23,12 +23,12 @@ pub(super) async fn follow(node: &Node, status: &watch::Sender<LeaderStatus>) {
             let is_reported = had_leader && node.status().role() != Some(NodeRole::Removed);
             if is_reported {
                 tracing::warn!("lost the quorum: no leader for {limit:.1?}; rejecting writes until one is elected");
-                node.group().publish_event(NodeEvent::QuorumLost);
+                publish_event(node.group(), NodeEvent::QuorumLost);
             }
             wait_until(node, &mut observer, true).await;
             if is_reported {
                 tracing::info!("regained the quorum");
-                node.group().publish_event(NodeEvent::QuorumRestored);
+                publish_event(node.group(), NodeEvent::QuorumRestored);
             }
         }
         had_leader = true;

@@ -6,6 +6,7 @@ use coracle::{
     BuildError, Groups, MemoryNetwork, Recovery, StopReason, StoreOptions, prelude::*, testing::TestCluster,
     typed::Index,
 };
+use coracle_node::internal::propose_unchecked;
 use coracle_typed::{internal::Encoding, wire::Command};
 use serde::{Deserialize, Serialize};
 
@@ -227,7 +228,7 @@ async fn c20_undecodable_command_of_an_older_format_needs_the_right_release_or_a
     let encoding = Encoding::Legacy;
     let payload = &encoding.encode_checked(&First::Deposit { cents: 100 }).unwrap();
     let command = Command::Apply { once: None, version: 1, encoding, payload }.encode();
-    cluster.node(0).group().propose_unchecked(command).await.unwrap();
+    propose_unchecked(cluster.node(0).group(), command).await.unwrap();
     cluster.converge().await;
     cluster.stop(1).await;
     cluster.reconfigure(move |index, builder| older(with::<Words>(index, builder)));

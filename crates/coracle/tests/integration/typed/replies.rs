@@ -7,6 +7,7 @@ use coracle::{
         store::{Call, IdempotencyKey, WriteRequest},
     },
 };
+use coracle_node::internal::propose_unchecked;
 use coracle_typed::{
     internal::Encoding,
     wire::{self, Response},
@@ -85,7 +86,7 @@ async fn c26_replies_expire_only_once_the_format_allows_it() {
     sleep(HOUR).await;
     assert_eq!(cluster.node(0).group().raft_status().last_index, last_index);
     let early = coracle::level::internal::ReplyExpiry(last_index).encode();
-    let reply = cluster.node(0).group().propose_unchecked(early).await.unwrap().data;
+    let reply = propose_unchecked(cluster.node(0).group(), early).await.unwrap().data;
     assert_eq!(Response::decode(&reply), Some(Response::Undecodable));
     assert!(backup_bytes(&cluster.node(0)).await > LARGE);
 
