@@ -136,8 +136,8 @@ impl Node {
         self.parts.space.directory.as_deref()
     }
 
-    /// Returns this node's data size and the quota. Returns `None` while old data is being upgraded, or with a custom state
-    /// machine.
+    /// Returns this node's data size and the quota. Returns `None` while old data is being upgraded, or with a custom
+    /// state machine.
     pub fn data_size(&self) -> Option<DataSize> {
         self.key_value_node().parts.space.data_size()
     }

@@ -172,8 +172,8 @@ async fn record_initial_state(node: &Group, link: &Link) -> Result<(), RequestEr
     let initial = link.initial();
     if initial.is_unused() && initial.is_at_risk(node.raft_status().base_index) && link.initial_entry().is_none() {
         if !node.upgrade_status().is_final() {
-            // A new cluster may be about to switch its format, which saves the snapshot, and a command waits for that. No
-            // session has this ID, so the command changes nothing.
+            // A new cluster may be about to switch its format, which saves the snapshot, and a command waits for that.
+            // No session has this ID, so the command changes nothing.
             let nothing = Command::Touch(IdempotencyKey { session: SessionId(0), sequence: 1, floor: 0 });
             propose_unchecked(node, nothing.encode()).await?;
         }

@@ -53,7 +53,7 @@ impl Replica {
         self.raft.format_at(self.raft.commit_index()) < self.formats.floor
     }
 
-    /// Like [`Replica::is_below_floor`], but false on a joining replica, whose empty log tells nothing about the format.
+    /// Like [`Replica::is_below_floor`], but false on a joining replica, whose empty log does not show the format.
     /// Reads wait for this, so that the state after a read barrier has the floor's tables.
     pub(super) fn is_known_below_floor(&self) -> bool {
         self.is_below_floor() && !self.raft.membership_at(Index::MAX).1.nodes.is_empty()
