@@ -10,7 +10,7 @@ use std::{
 
 use coracle::{
     client::{Client, ClientOptions, NodeView, pb},
-    level::{Error, HandleOptions, Level, handle::Committed, store::KvExt, wire::Txn},
+    level::{Error, HandleOptions, Level, handle::Committed, machine::wire::Txn, store::KvExt},
 };
 use serde_json::Value;
 use tempfile::TempDir;

@@ -14,8 +14,8 @@ use coracle::{
     client::Client,
     level::{
         Error, ReadAt,
+        machine::wire::{Op, Txn},
         store::KvExt,
-        wire::{Op, Txn},
     },
 };
 use coracle_sim::linearizability::{

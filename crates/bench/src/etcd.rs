@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use clap::value_parser;
 use coracle_etcd::{
-    Client,
+    internal::Client,
     pb::{self, compare::TargetUnion, request_op::Request, watch_request::RequestUnion},
 };
 use tokio::task::JoinSet;

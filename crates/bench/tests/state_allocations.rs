@@ -9,9 +9,11 @@ use bytes::Bytes;
 use coracle_bench::counting::{self, Allocated, Counting};
 use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_level::{
-    machine::{LevelMachine, LevelOptions},
+    machine::{
+        LevelMachine, LevelOptions,
+        wire::{Command, Op, Query, Txn, encode_command, encode_query},
+    },
     store::{IdempotencyKey, SessionId, SessionLimits},
-    wire::{Command, Op, Query, Txn, encode_command, encode_query},
 };
 use coracle_storage::{StateMachine, Store};
 use coracle_storage_file::{FileOptions, FileStore};

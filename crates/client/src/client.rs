@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use coracle_kv::{Error, Result};
+use coracle_level::{Error, Result};
 use tokio::time;
 
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
 /// them.
 ///
 /// A failed request is retried on other nodes until the deadline, provided that it had no effect or is idempotent. A
-/// write without an [`IdempotencyKey`](coracle_kv::store::IdempotencyKey) is never retried once its outcome is
+/// write without an [`IdempotencyKey`](coracle_level::store::IdempotencyKey) is never retried once its outcome is
 /// unknown. With [`ClientOptions::rejects_wrong_endpoints`], a call fails immediately if every endpoint is
 /// misconfigured, unless the client has reached its cluster before.
 ///

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use coracle_kv::{
+use coracle_level::{
     Error, ReadAt, Result, Revision, Versioned,
     internal::within,
     store::{self, Answer, Call, ChangeStream, ReadRequest, ScanPage, ScanSpec, WatchSpec, WriteRequest},

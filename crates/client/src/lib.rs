@@ -1,7 +1,7 @@
 //! The gRPC client for Coracle clusters.
 //!
 //! [`Client`] connects to any of the cluster's nodes, finds the leader, and fails over when a node goes down.
-//! Most applications wrap it in a [`coracle_kv::Level`], which applies retried writes exactly once:
+//! Most applications wrap it in a [`coracle_level::Level`], which applies retried writes exactly once:
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -50,7 +50,6 @@ pub mod typed;
 mod watch;
 pub mod wire;
 
-#[doc(hidden)]
 pub use crate::connection::address_endpoint;
 /// Messages and stubs generated from `proto/coracle/v1`.
 pub use coracle_proto::client as pb;

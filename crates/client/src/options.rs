@@ -22,7 +22,7 @@ pub struct ClientOptions {
     pub status: Duration,
     /// Maximum size of a request or response. Default 8 MiB.
     pub message_bytes_max: usize,
-    /// Whether to fail fast with [`Error::Protocol`](coracle_kv::Error::Protocol) if every endpoint is the wrong
+    /// Whether to fail fast with [`Error::Protocol`](coracle_level::Error::Protocol) if every endpoint is the wrong
     /// kind of server or has an untrusted certificate, or if the nodes that respond are split evenly between clusters.
     /// By default, the client keeps retrying until the deadline.
     pub rejects_wrong_endpoints: bool,

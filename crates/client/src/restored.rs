@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_kv::{Error, Result, Revision};
+use coracle_level::{Error, Result, Revision};
 use tokio::task::JoinSet;
 
 use crate::routing::{Inner, discovery::status};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{Error, LeaseId, Revision, store::SessionId};
+use coracle_level::{Error, LeaseId, Revision, store::SessionId};
 use prost::Message;
 use tonic::{Code, Status};
 

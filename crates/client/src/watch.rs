@@ -9,7 +9,7 @@ use std::{
     vec,
 };
 
-use coracle_kv::{Change, Changes, Error, Result};
+use coracle_level::{Change, Changes, Error, Result};
 use parking_lot::Mutex;
 use tokio_stream::Stream;
 use tonic::Status;

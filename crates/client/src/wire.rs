@@ -11,7 +11,7 @@ pub(crate) mod transaction;
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Change, Changes, Error, KeyRange, ReadAt, Result, Revision, Value, Versioned, handle::LeaseStatus, store::WatchSpec,
 };
 

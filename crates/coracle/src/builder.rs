@@ -19,7 +19,7 @@ use crate::{
     prepared_group::{OwnProcess, PreparedGroup},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
-    space::Volume,
+    space::SharedVolume,
 };
 
 /// Configures and starts a [`Node`]. Created by [`Node::builder`].
@@ -167,7 +167,7 @@ impl Builder {
             if matches!(mode, BootstrapMode::Discover(_)) && !process.is_named && is_empty(&*store, group)? {
                 return Err(BuildError::NoClusterName);
             }
-            let volume = Arc::new(Volume::default());
+            let volume = Arc::new(SharedVolume::default());
             let main = PreparedGroup::open(&store, volume.clone(), group, &mode, settings)?;
             let beside = if has_store { PreparedStore::open(&main, &store, volume)? } else { None };
             Ok((store, new_store, main, beside))

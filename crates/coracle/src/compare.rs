@@ -8,9 +8,11 @@ use std::{
 use coracle_core::{NodeId, Time};
 use coracle_level::{
     Error, Result, Revision,
-    internal::{Comparer, ComparerOptions, ComparisonFeed, Pace},
-    machine::{Comparison, Verdict},
-    wire::{CommandReply, decode_reply, encode_comparison_start},
+    machine::{
+        Comparison, Verdict,
+        internal::{Comparer, ComparerOptions, ComparisonFeed, Pace},
+        wire::{CommandReply, decode_reply, encode_comparison_start},
+    },
 };
 use coracle_node::{
     NodeEvent, WeakGroup,

@@ -24,7 +24,7 @@ use crate::{
     prepared_group::{Place, PreparedGroup},
     runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
-    space::Volume,
+    space::SharedVolume,
     startup::LeaderWaits,
 };
 
@@ -61,7 +61,7 @@ pub struct Groups {
     nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
     opening: Arc<Semaphore>,
     pub(crate) leader_waits: Arc<LeaderWaits>,
-    volume: Arc<Volume>,
+    volume: Arc<SharedVolume>,
     format_hold: Option<ClusterFormat>,
     allows_plaintext: bool,
 }

@@ -136,8 +136,6 @@ pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};
 pub use prepared::PreparedNode;
-#[doc(hidden)]
-pub use recovery::is_library_backup;
 pub use recovery::{
     Backup, BackupError, BackupReader, Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode,
     StoredGroup, restore, restore_at,

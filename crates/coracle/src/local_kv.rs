@@ -14,13 +14,15 @@ use coracle_level::{
     Error, ReadAt, Result, Revision,
     auth::{UserId, Users},
     internal::resuming_watch,
-    machine::{BackupFeed, ChangeFeed, UserFeed},
-    procedure::{Leadership, LocalReplica, ProcedureFeed, StateReader},
+    machine::{
+        BackupFeed, ChangeFeed, ProcedureFeed, UserFeed,
+        wire::{Decode, EncodedCall, Query, encode_call, encode_ordered, encode_query_of},
+    },
+    procedure::{Leadership, LocalReplica, StateReader},
     store::{
         Answer, Call, ChangeStream, Kv, KvExt, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
         ended_watch,
     },
-    wire::{Decode, EncodedCall, Query, encode_call, encode_ordered, encode_query_of},
 };
 use coracle_node::{Group, Reply};
 use coracle_replica::{Consistency, RequestError};

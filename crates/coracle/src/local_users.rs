@@ -6,9 +6,11 @@ use async_trait::async_trait;
 use coracle_level::{
     Error, Result,
     auth::{UserCommand, UserId, UserTable, Users},
-    machine::UserFeed,
+    machine::{
+        UserFeed,
+        wire::{decode_administered, encode_user_command},
+    },
     store::Kv,
-    wire::{decode_administered, encode_user_command},
 };
 
 use crate::LocalKv;

@@ -6,9 +6,9 @@
 use coracle_core::ClusterFormat;
 use coracle_level::{
     Error, Result, Step,
+    machine::wire::Op,
     procedure::{CollectionHead, Effect, is_client_key, split_claim},
     store::{Call, WriteRequest},
-    wire::Op,
 };
 use coracle_node::Group;
 

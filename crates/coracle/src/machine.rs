@@ -7,8 +7,10 @@ use std::{
 
 use coracle_core::{ClusterFormat, ConfigError, FORMAT_MAX, GroupId, Index, NodeId};
 use coracle_level::{
-    internal::{ComparisonFeed, SizeFeed},
-    machine::{Feeds, LevelMachine, LevelOptions},
+    machine::{
+        Feeds, LevelMachine, LevelOptions,
+        internal::{ComparisonFeed, SizeFeed},
+    },
     store::Limits,
 };
 use coracle_node::{

@@ -9,7 +9,7 @@ use std::{
 use coracle_level::{
     HandleOptions, Level,
     handle::Sessions,
-    internal::{ComparerOptions, ComparisonFeed},
+    machine::internal::{ComparerOptions, ComparisonFeed},
     store::{Kv, Limits, SessionLimits},
 };
 use coracle_node::Configuration;
@@ -193,7 +193,6 @@ impl Node {
     }
 
     /// Returns whether the node started with a stored user table, rather than replaying it from a snapshot or the log.
-    #[doc(hidden)]
     pub fn has_stored_users(&self) -> bool {
         self.parts.local.as_ref().and_then(|local| local.users.as_ref()).is_some_and(|users| users.is_stored())
     }

@@ -9,8 +9,10 @@ use coracle_core::RejectReason;
 use coracle_level::{
     Revision,
     auth::{UserId, UserTable},
-    internal::HoldDeadlines,
-    wire::{Query, encode_query_of},
+    machine::{
+        internal::HoldDeadlines,
+        wire::{Query, encode_query_of},
+    },
 };
 use coracle_node::{Group, Reply};
 use coracle_replica::{Consistency, RequestError};

@@ -18,7 +18,7 @@ use crate::{
     machine::Machine,
     node::KvOptions,
     settings::GroupSettings,
-    space::{Space, Volume},
+    space::{SharedVolume, Space},
     startup::LeaderWaits,
 };
 
@@ -69,7 +69,7 @@ impl PreparedGroup {
     /// Opens the state machine, and sets up the disk reserve. May block on disk I/O.
     pub(crate) fn open(
         store: &Arc<dyn Store>,
-        volume: Arc<Volume>,
+        volume: Arc<SharedVolume>,
         id: GroupId,
         mode: &BootstrapMode,
         settings: GroupSettings,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::internal::ReplyExpiry;
+use coracle_level::machine::internal::ReplyExpiry;
 use coracle_node::{Consistency, Group, RequestError, WeakGroup, internal::propose_unchecked};
 use tokio::time::{sleep, timeout};
 

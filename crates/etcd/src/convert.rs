@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Change, Condition, KeyRange, LeaseId, Revision, Value,
     history::{Event, Operand, RangePage, RangeQuery, Record, Relation, SortBy},
 };

@@ -1,6 +1,6 @@
 //! etcd API errors. Clients match on their exact text.
 
-use coracle_kv::{
+use coracle_level::{
     Error,
     history::{KEY_NOT_FOUND, LEASE_EXISTS},
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{ReadAt, store::KvExt};
+use coracle_level::{ReadAt, store::KvExt};
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::timeout;

@@ -1,6 +1,6 @@
 //! The `KV` service's writes, which are [transactions](crate::txn).
 
-use coracle_kv::{
+use coracle_level::{
     Revision,
     history::{HistoryCommand, HistoryStatus},
     store::WriteRequest,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{
+use coracle_level::{
     LeaseId, ReadAt,
     handle::LeaseStatus,
     store::{ReadRequest, WriteRequest},

@@ -47,16 +47,15 @@ pub use self::{
     method::{has_request_stream, is_etcd_path, is_stream},
     server::{Login, Operation, Server, refuse},
 };
-#[doc(hidden)]
-pub use {
-    self::client::Client,
-    tonic::{Code, Status},
-};
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.
 #[doc(hidden)]
 pub mod internal {
     pub mod probes;
+
+    pub use tonic::{Code, Status};
+
+    pub use crate::client::Client;
 }
 
 /// The protocol's messages.

@@ -4,7 +4,7 @@
 //! contender creates `NAME/LEASE`, and the oldest such key wins.
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Changes, Condition, Error, Expiry, KeyRange, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Value,
     history::{Operand, RangePage, RangeQuery, Relation, SortBy},
     store::{ChangeStream, WatchSpec, WriteRequest},
@@ -119,7 +119,7 @@ fn watch(store: &Store, range: KeyRange, after: Revision) -> ChangeStream {
 
 /// Waits for a change. Returns its revision, or `None` if the watch has lost track.
 async fn next_change(
-    changes: &mut (impl Stream<Item = coracle_kv::Result<Changes>> + Unpin),
+    changes: &mut (impl Stream<Item = coracle_level::Result<Changes>> + Unpin),
 ) -> Result<Option<Revision>> {
     loop {
         match changes.next().await.unwrap_or(Err(Error::Closed)) {

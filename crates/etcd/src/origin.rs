@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coracle_kv::{
+use coracle_level::{
     HandleOptions, KeyRange, ReadAt, Revision,
     history::{HistoryStatus, RangePage, RangeQuery},
     internal::retry,

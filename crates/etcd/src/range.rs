@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, future::ready, ops::Bound, time::Duration};
 
 use bytes::{BufMut, Bytes};
-use coracle_kv::{
+use coracle_level::{
     Error, Level, ReadAt, Snapshot,
     history::{RangePage, RangeQuery, Record, SortBy},
     internal::within,
@@ -115,7 +115,7 @@ impl Cursor {
         Cursor { at, query: Some(query), seen: 0, has_more: false }
     }
 
-    async fn next(&mut self, store: &Store) -> coracle_kv::Result<Option<RangePage>> {
+    async fn next(&mut self, store: &Store) -> coracle_level::Result<Option<RangePage>> {
         let Some(mut query) = self.query.take() else { return Ok(None) };
         let page = store.range(self.at, query.clone()).await?;
         (self.seen, self.has_more) = (self.seen + page.records.len() as u64, page.more);
@@ -136,7 +136,7 @@ impl Cursor {
 
 impl Pages {
     /// Fixes the revision, and reads the first page again at it.
-    async fn open(store: &Store, mut query: RangeQuery) -> coracle_kv::Result<Pages> {
+    async fn open(store: &Store, mut query: RangeQuery) -> coracle_level::Result<Pages> {
         let take_snapshot = async { Level::new(store.kv.clone()).snapshot().await.ok() };
         let snapshot = match query.revision {
             Some(_) => None,
@@ -249,7 +249,7 @@ impl Collector {
     }
 
     /// Waits for the memory that another attempt needs, or returns the error if memory was not its cause.
-    pub(crate) async fn make_room(&mut self, error: Error) -> coracle_kv::Result<()> {
+    pub(crate) async fn make_room(&mut self, error: Error) -> coracle_level::Result<()> {
         let has_outgrown = !self.is_large && self.bytes > SMALL_BYTES;
         self.bytes = 0;
         if has_outgrown {
@@ -268,7 +268,7 @@ impl Collector {
         query: RangeQuery,
         comparisons: usize,
         holds: impl Fn(Option<&Record>) -> bool,
-    ) -> coracle_kv::Result<bool> {
+    ) -> coracle_level::Result<bool> {
         let mut cursor = Cursor::new(ReadAt::Stale, query);
         while let Some(page) = cursor.next(&self.store).await? {
             let kept = self.bytes;
@@ -283,7 +283,7 @@ impl Collector {
     }
 
     /// Runs a query at a fixed revision, whatever the size of its result.
-    pub(crate) async fn read(&mut self, query: &RangeQuery) -> coracle_kv::Result<RangePage> {
+    pub(crate) async fn read(&mut self, query: &RangeQuery) -> coracle_level::Result<RangePage> {
         match self.read_pages(query.clone()).await {
             Err(Error::LimitExceeded { limit, .. }) if limit == "answer_bytes_max" && query.sort_by != SortBy::Key => {}
             page => return page,
@@ -299,7 +299,7 @@ impl Collector {
         Ok(page)
     }
 
-    fn count(&mut self, page: &RangePage) -> coracle_kv::Result<()> {
+    fn count(&mut self, page: &RangePage) -> coracle_level::Result<()> {
         let size = |record: &Record| size_of::<Record>() + record.key.len() + record.value.value.len();
         self.bytes += page.records.iter().map(size).sum::<usize>();
         match self.is_large {
@@ -309,7 +309,7 @@ impl Collector {
         }
     }
 
-    async fn read_pages(&mut self, query: RangeQuery) -> coracle_kv::Result<RangePage> {
+    async fn read_pages(&mut self, query: RangeQuery) -> coracle_level::Result<RangePage> {
         let mut cursor = Cursor::new(ReadAt::Stale, query);
         let mut all = None;
         while let Some(page) = cursor.next(&self.store).await? {

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, future::ready};
 
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, KeyRange, ReadAt, Revision,
     history::{Operand, RangeQuery, Record, Relation},
 };
@@ -66,7 +66,7 @@ pub(crate) async fn evaluate(
 }
 
 /// Returns a revision from `latest` on, whose `ranges` contain no key that had expired by `latest`.
-async fn without_expired_keys(store: &Store, ranges: &[KeyRange], latest: Revision) -> coracle_kv::Result<Revision> {
+async fn without_expired_keys(store: &Store, ranges: &[KeyRange], latest: Revision) -> coracle_level::Result<Revision> {
     let wait = |range| {
         let query = RangeQuery { limit: 0, values: false, count: false, ..RangeQuery::new(range) };
         store.client_range(ReadAt::Stale, query)
@@ -105,7 +105,7 @@ impl<'a> Plan<'a> {
         store: &'b Store,
         collector: &'b mut Collector,
         revision: Revision,
-    ) -> BoxFuture<'b, coracle_kv::Result<pb::TxnResponse>> {
+    ) -> BoxFuture<'b, coracle_level::Result<pb::TxnResponse>> {
         async move {
             let succeeded = self.holds(collector, revision).await?;
             let header = store.header(revision);
@@ -129,7 +129,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns whether every key in each range satisfies its comparisons. An empty range counts as one absent key.
-    async fn holds(&self, collector: &mut Collector, revision: Revision) -> coracle_kv::Result<bool> {
+    async fn holds(&self, collector: &mut Collector, revision: Revision) -> coracle_level::Result<bool> {
         for (range, comparisons) in &self.comparisons {
             let values = comparisons.iter().any(|(_, operand)| matches!(operand, Operand::Value(_)));
             let query = RangeQuery { revision: Some(revision), values, ..RangeQuery::new(range.clone()) };

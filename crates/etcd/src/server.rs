@@ -4,7 +4,7 @@ use std::{collections::HashMap, fmt, future::ready, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, HandleOptions, ReadAt,
     auth::UserId,
     handle::Sessions,
@@ -79,25 +79,24 @@ pub enum Operation {
 pub trait Login: Send + Sync {
     /// Returns a request's user, and a store that enforces the user's permissions. Without a token, the connection
     /// itself may identify the user.
-    async fn log_in(&self, token: Option<&str>) -> coracle_kv::Result<(UserId, Arc<dyn Kv>)>;
+    async fn log_in(&self, token: Option<&str>) -> coracle_level::Result<(UserId, Arc<dyn Kv>)>;
 
     /// Returns the connection's account in the server's budget. The stores from `log_in` must then be the server's own,
     /// with nothing but Coracle's permission checks and reservations in between.
-    #[doc(hidden)]
     fn account(&self) -> Option<Account> {
         None
     }
 
     /// Checks a password. Returns a token that all nodes accept, or `None` if the store has no users.
-    async fn authenticate(&self, name: &str, password: &str) -> coracle_kv::Result<Option<String>>;
+    async fn authenticate(&self, name: &str, password: &str) -> coracle_level::Result<Option<String>>;
 
     /// Checks that a request's user may perform an operation. The default denies all of them.
-    async fn authorize(&self, _token: Option<&str>, _operation: Operation) -> coracle_kv::Result<()> {
+    async fn authorize(&self, _token: Option<&str>, _operation: Operation) -> coracle_level::Result<()> {
         Err(Error::PermissionDenied("this server has no administrators".to_owned()))
     }
 }
 
-/// Serves etcd requests. Enables the store's [history](coracle_kv::history) if necessary.
+/// Serves etcd requests. Enables the store's [history](coracle_level::history) if necessary.
 pub struct Server {
     /// The store, without permission checks.
     pub(crate) root: Store,
@@ -149,7 +148,6 @@ impl Server {
     }
 
     /// Like [`Server::new`], but for a node's own store, and with a memory budget that other ports share.
-    #[doc(hidden)]
     pub fn with_budget(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>, budget: &Budget) -> Server {
         Server::create(kv, cluster, budget, true)
     }
@@ -185,7 +183,7 @@ impl Server {
         self.is_stopped.send_replace(true);
     }
 
-    async fn enable_history(&self) -> coracle_kv::Result<()> {
+    async fn enable_history(&self) -> coracle_level::Result<()> {
         let status = |at| self.root.read::<Option<HistoryStatus>>(at, ReadRequest::History);
         if status(ReadAt::Stale).await?.is_none() && status(ReadAt::Linearizable).await?.is_none() {
             let enable = WriteRequest::History(HistoryCommand::Enable(Retention::default()));
@@ -195,7 +193,7 @@ impl Server {
         Ok(())
     }
 
-    pub(crate) async fn require_history(&self) -> coracle_kv::Result<()> {
+    pub(crate) async fn require_history(&self) -> coracle_level::Result<()> {
         self.has_history.get_or_try_init(|| self.enable_history()).await.copied()
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_kv::{
+use coracle_level::{
     Error, HandleOptions, KeyRange, ReadAt, Revision, Step,
     handle::Sessions,
     history::{EventPage, EventQuery, Position, RangePage, RangeQuery},
@@ -58,14 +58,14 @@ impl Store {
         Ok(self.header(self.latest().await?))
     }
 
-    pub(crate) async fn read<T>(&self, at: ReadAt, request: ReadRequest) -> coracle_kv::Result<T>
+    pub(crate) async fn read<T>(&self, at: ReadAt, request: ReadRequest) -> coracle_level::Result<T>
     where
         T: TryFrom<ReadResponse, Error = Error>,
     {
         retry(&HandleOptions::default(), || self.kv.lookup(at, request.clone())).await?.value.try_into()
     }
 
-    pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_kv::Result<RangePage> {
+    pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_level::Result<RangePage> {
         let past = query.revision.map(|revision| (revision, query.clone()));
         let page = self.read(at, ReadRequest::Range(Box::new(query))).await;
         if let (Err(Error::Compacted { .. }), Some((revision, query))) = (&page, past)
@@ -78,7 +78,7 @@ impl Store {
 
     /// Like [`Store::range`], for a client's query. If that asks for the current keys, it waits until none of them has
     /// expired. Only a leader can delete those, so a serializable read without one gets the last revision as it is.
-    pub(crate) async fn client_range(&self, at: ReadAt, mut query: RangeQuery) -> coracle_kv::Result<RangePage> {
+    pub(crate) async fn client_range(&self, at: ReadAt, mut query: RangeQuery) -> coracle_level::Result<RangePage> {
         if at == ReadAt::Stale && query.revision.is_none() {
             match self.kv.lookup(at, ReadRequest::Range(Box::new(query.clone()))).await {
                 Ok(found) => return found.value.try_into(),
@@ -93,7 +93,7 @@ impl Store {
     }
 
     /// Checks that the client may read a range. Returns the latest revision at which this node applied a change.
-    pub(crate) async fn probe(&self, range: &KeyRange) -> coracle_kv::Result<Revision> {
+    pub(crate) async fn probe(&self, range: &KeyRange) -> coracle_level::Result<Revision> {
         let from = Position::before(Revision(u64::MAX));
         let query = EventQuery { range: range.clone(), from, values: false, previous: false };
         Ok(self.read::<EventPage>(ReadAt::Stale, ReadRequest::Events(query)).await?.latest)

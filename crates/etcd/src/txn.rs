@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Expiry, KeyRange, Outcome, Revision, Step, StepResult, Transaction,
     history::{RangePage, RangeQuery},
     store::WriteRequest,

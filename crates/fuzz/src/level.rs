@@ -7,15 +7,17 @@ use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, Nod
 use coracle_level::{
     Condition, Error, Expiry, KeyRange, LeaseId, Outcome, Revision, Step, StepResult, Transaction, Value, Versioned,
     handle::{Committed, LeaseStatus},
-    machine::{LevelMachine, LevelOptions},
+    machine::{
+        LevelMachine, LevelOptions,
+        wire::{
+            Command, CommandReply, Op, Query, QueryReply, Txn, decode_answer, decode_command, decode_found,
+            decode_lookup, decode_query, decode_reply, decode_update, decode_updated, encode_answer, encode_command,
+            encode_found, encode_lookup, encode_query, encode_reply, encode_update, encode_updated,
+        },
+    },
     store::{
         IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, SessionLimits, WriteRequest,
         WriteResponse,
-    },
-    wire::{
-        Command, CommandReply, Op, Query, QueryReply, Txn, decode_answer, decode_command, decode_found, decode_lookup,
-        decode_query, decode_reply, decode_update, decode_updated, encode_answer, encode_command, encode_found,
-        encode_lookup, encode_query, encode_reply, encode_update, encode_updated,
     },
 };
 use coracle_storage::{MachineRoles, StateMachine, Store};
@@ -54,7 +56,7 @@ pub(crate) fn messages(data: &[u8]) {
             let message = source.rest();
             let command = || Entry::command(message.to_vec());
             apply_all(&mut machine, &[switch(3), command(), switch(8), command(), switch(9), command()]);
-            coracle_level::wire::growth(message);
+            coracle_level::machine::wire::growth(message);
             assert!(machine.query(message).is_ok(), "an invalid query gets a response");
         }
     }
@@ -265,7 +267,7 @@ fn machine(write_bytes_max: usize) -> LevelMachine {
 /// Installs a snapshot from a peer. It is either rejected, or results in a usable state.
 pub(crate) fn snapshot(data: &[u8]) {
     install(data);
-    let corrected = coracle_level::machine::fuzzing::with_checksums(data);
+    let corrected = coracle_kv_machine::fuzzing::with_checksums(data);
     install(&corrected);
     salvage(data);
     salvage(&corrected);
@@ -275,7 +277,7 @@ pub(crate) fn snapshot(data: &[u8]) {
 fn salvage(data: &[u8]) {
     let index = Index(data.get(5..13).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes));
     let kv = MemoryStore::new().kv(coracle_core::GroupId(1)).expect("a store");
-    if let Ok(state) = coracle_level::internal::PartialState::from_snapshot(kv, index, &mut &data[..]) {
+    if let Ok(state) = coracle_level::machine::internal::PartialState::from_snapshot(kv, index, &mut &data[..]) {
         let _ = state.export(1, &mut |_| Ok(()));
     }
 }

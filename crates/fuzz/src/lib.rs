@@ -59,7 +59,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "file_recovery", body: files::recovery, seeds: files::recovery_seeds },
     Target { name: "grpc_envelope", body: coracle_transport_grpc::fuzzing::envelope, seeds: peers::envelope_seeds },
     Target { name: "level_messages", body: level::messages, seeds: level::messages_seeds },
-    Target { name: "level_rows", body: coracle_level::machine::fuzzing::rows, seeds: level::rows_seeds },
+    Target { name: "level_rows", body: coracle_kv_machine::fuzzing::rows, seeds: level::rows_seeds },
     Target { name: "level_snapshot", body: level::snapshot, seeds: level::snapshot_seeds },
     Target { name: "rdb_file", body: coracle_rdb::fuzzing::file, seeds: coracle_rdb::fuzzing::file_seeds },
     Target {

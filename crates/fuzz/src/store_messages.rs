@@ -11,11 +11,11 @@ use coracle_level::{
     Change, Changes, Condition, Error, Expiry, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, Step, StepResult,
     Transaction, Value, Versioned,
     handle::LeaseStatus,
+    machine::wire::{Op, Txn},
     store::{
         Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WatchSpec,
         WriteRequest, WriteResponse,
     },
-    wire::{Op, Txn},
 };
 use prost::Message;
 

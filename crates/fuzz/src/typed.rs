@@ -7,8 +7,8 @@ use coracle::typed::{ApplyContext, Typed, TypedMachine};
 use coracle_core::{Entry, EntryBatch, EntryKind, FORMAT_MAX, Index, LogTime, Membership, NodeId, Term};
 use coracle_level::{
     auth::UserId,
+    machine::wire::encode_comparison_start,
     store::{IdempotencyKey, SessionId, SessionLimits},
-    wire::encode_comparison_start,
 };
 use coracle_storage::{MachineRoles, StateMachine, StorageError};
 use coracle_typed::{

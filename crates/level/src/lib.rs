@@ -29,43 +29,67 @@
 //!
 //! Most applications need only the types on this page, plus [`codec`] for typed keys and values.
 
-pub mod machine;
-#[cfg(test)]
+mod db;
+#[cfg(all(test, feature = "machine"))]
 mod tests;
 
-use coracle_kv::api;
 pub use coracle_kv::{
-    Change, Changes, Condition, Election, Error, Expiry, HandleOptions, Key, KeyRange, Lease, LeaseId, Level, Lock,
-    Outcome, Prefix, ReadAt, Result, Revision, Scan, Snapshot, Step, StepResult, Sublevel, Transaction,
-    TransactionAttempt, Value, Versioned, Watch, WriteBatch, auth, codec, collections, handle, history, store,
+    Change, Changes, Condition, Error, Expiry, HandleOptions, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision,
+    Step, StepResult, Transaction, Value, Versioned, history,
+};
+#[cfg(feature = "machine")]
+pub use coracle_kv_machine::{self as machine, MemoryKv};
+
+pub use crate::db::{
+    Election, Lease, Level, Lock, Scan, Snapshot, Sublevel, TransactionAttempt, Watch, WriteBatch,
+    codec::{Key, Prefix},
 };
 
-pub use crate::machine::memory::MemoryKv;
+/// Users, roles and permission checks.
+pub mod auth {
+    pub use coracle_kv::{PasswordChange, User, UserChange, UserCommand, UserId, UserRole, UserTable, Users};
+}
 
-/// Log and query encodings, for other Coracle crates.
-#[doc(hidden)]
-pub mod wire {
-    pub use coracle_tables::comparison::encode_comparison_start;
+/// Key and value encodings for a typed [`Sublevel`].
+pub mod codec {
+    #[cfg(feature = "json")]
+    pub use crate::db::codec::Json;
+    #[cfg(feature = "msgpack")]
+    pub use crate::db::codec::Msgpack;
+    pub use crate::db::codec::{Codec, Counter, Encode, EncodeRange, KeyCodec, PrefixCodec};
+}
 
-    pub use crate::{
-        api::{Op, Txn},
-        machine::command::{
-            Command, CommandReply, Decode, EncodedCall, MESSAGE_BYTES_MAX, Query, QueryReply, decode_administered,
-            decode_answer, decode_command, decode_found, decode_lookup, decode_query, decode_reply, decode_update,
-            decode_updated, encode_answer, encode_call, encode_command, encode_command_of, encode_found, encode_lookup,
-            encode_lookup_of, encode_ordered, encode_query, encode_query_of, encode_quota, encode_reply, encode_update,
-            encode_update_of, encode_updated, encode_user_command, growth, is_user_command,
-        },
+/// Key layouts for lists and rankings (sorted sets), as used by [`Step::Push`] and [`Step::Rank`].
+pub mod collections {
+    pub use coracle_kv::{ListPositions, Ranked, RankingKeys, Score};
+}
+
+/// Supporting types that the methods of [`Level`], [`Sublevel`], [`Lock`] and [`Election`] take or return.
+pub mod handle {
+    pub use coracle_kv::{Committed, LeaseStatus};
+
+    pub use crate::db::{
+        Clear, Holder, Keys, LeaderWatch, Leadership, LockGuard, PendingWrite, Pinned, Projection, Sessions,
+        SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed, Values, WatchEvent, Written,
     };
 }
 
-/// Procedures and collections, for the Redis port.
-#[doc(hidden)]
-pub mod procedure {
-    pub use crate::{
-        api::{collection::*, procedure::*, reach::*},
-        machine::procedure_feed::ProcedureFeed,
+pub mod store {
+    //! The low-level interface under [`Level`](crate::Level), without retries.
+    //!
+    //! Use [`Kv`] to call a store directly, and implement it to write or wrap one.
+
+    pub use coracle_kv::{
+        Answer, Call, ChangeStream, IdempotencyKey, Kv, KvExt, KvPipeline, Limits, Pipeline, ReadRequest, ReadResponse,
+        ScanPage, ScanSpec, SessionId, SessionLimits, WatchSpec, WriteRequest, WriteResponse, ended_watch,
     };
+
+    pub use crate::db::OrderedWriter;
+}
+
+/// Procedures and collections, on which the Redis port is built.
+pub mod procedure {
+    pub use coracle_kv::{collection::*, procedure::*, reach::*};
 }
 
 /// Helpers for other Coracle crates.
@@ -73,20 +97,19 @@ pub mod procedure {
 pub mod internal {
     pub mod probes;
 
-    pub use coracle_kv::internal::*;
-    pub use coracle_tables::{
-        comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, RoomRequest},
-        session::ReplyExpiry,
+    pub use coracle_kv::{
+        AttemptError, Backoff, Failure, index_range,
+        limits::{LEASE_TTL_MAX, within},
+        needs_later_format,
+        resume::{PageMemory, read_revisions, resuming_watch, resuming_watch_with},
+        retry, unless_timed_out, unsupported,
     };
+    pub use coracle_storage::internal::simulator;
+    pub use coracle_tables::session::SESSION_PENDING;
 
-    pub use crate::machine::{
-        backup::BackupRequest,
-        deadlines::HoldDeadlines,
-        salvage::{Losses, PartialState},
-        size::SizeFeed,
-    };
+    pub use crate::db::{SessionHost, SessionPool};
 }
 
-#[cfg(all(doctest, feature = "json"))]
+#[cfg(all(doctest, feature = "json", feature = "machine"))]
 #[doc = include_str!("../../../docs/guides/key-value.md")]
 struct Guide;

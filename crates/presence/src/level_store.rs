@@ -10,7 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use coracle_kv::{
+use coracle_level::{
     Condition, HandleOptions, KeyRange, Lease, LeaseId, Level, Step, StepResult, Transaction, Watch, store::Kv,
 };
 use tokio::time::{Instant, sleep};
@@ -159,7 +159,7 @@ impl LevelSession {
             let snapshot = db.snapshot().await?;
             let entries = snapshot.prefix(prefix).collect_all().await?;
             let watch = db.watch_after(KeyRange::prefix(prefix), snapshot.revision()).await?;
-            Ok::<_, coracle_kv::Error>((entries, watch))
+            Ok::<_, coracle_level::Error>((entries, watch))
         };
         // Loading takes several requests, which could delay the next heartbeat for too long.
         let lease = &self.lease;
@@ -262,7 +262,7 @@ impl LevelSession {
     async fn renew(&mut self) -> Result<()> {
         let Some(lease) = &self.lease else { return Ok(()) };
         match lease.keep_alive().await {
-            Err(coracle_kv::Error::LeaseExpired(_)) => self.lease = None,
+            Err(coracle_level::Error::LeaseExpired(_)) => self.lease = None,
             other => other?,
         }
         Ok(())
@@ -376,9 +376,9 @@ async fn remaining(db: &Level, lease: LeaseId) -> Result<Option<Duration>> {
     Ok(lease.status().await?.map(|status| status.remaining))
 }
 
-impl From<coracle_kv::Error> for Error {
-    fn from(error: coracle_kv::Error) -> Error {
-        use coracle_kv::Error as Cause;
+impl From<coracle_level::Error> for Error {
+    fn from(error: coracle_level::Error) -> Error {
+        use coracle_level::Error as Cause;
         match error {
             // A new cluster only supports leases a moment after it starts.
             Cause::Unsupported(_)

@@ -43,7 +43,7 @@ impl Store {
 
     /// Returns a store backed by a Coracle database, in the `presence` sublevel.
     #[cfg(feature = "level")]
-    pub fn level(db: &coracle_kv::Level) -> Store {
+    pub fn level(db: &coracle_level::Level) -> Store {
         Store { backend: Arc::new(crate::level_store::LevelStore(db.kv().clone())) }
     }
 }

@@ -15,7 +15,6 @@
 pub mod codec;
 #[cfg(any(feature = "client", feature = "etcd", feature = "peer"))]
 mod fields;
-#[doc(hidden)]
 pub mod framing;
 #[cfg(feature = "client")]
 mod item_limit;

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_kv::{Error, KeyRange, Result, auth::User, store::Kv};
+use coracle_level::{Error, KeyRange, Result, auth::User, store::Kv};
 use coracle_listener::Account;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -35,7 +35,6 @@ pub trait Login: Send + Sync {
     async fn log_in(&self, credentials: Option<&Credentials>) -> Result<Arc<dyn Rights>>;
 
     /// Returns the connection's account in the server's budget, if the gate has opened one.
-    #[doc(hidden)]
     fn account(&self) -> Option<Account> {
         None
     }

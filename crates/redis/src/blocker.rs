@@ -7,7 +7,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use coracle_kv::{Error, Result};
+use coracle_level::{Error, Result};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::AbortHandle};
 

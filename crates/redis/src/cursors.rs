@@ -7,7 +7,7 @@
 use std::{collections::HashMap, mem};
 
 use bytes::Bytes;
-use coracle_kv::procedure::fingerprint;
+use coracle_level::procedure::fingerprint;
 use parking_lot::Mutex;
 
 /// Bit widths for the tag and the hash. JavaScript clients cannot represent integers above 53 bits.

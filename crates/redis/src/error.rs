@@ -2,7 +2,7 @@
 //!
 //! The first word is a code. Clients recognize some codes, and applications can recognize `UNKNOWN`.
 
-use coracle_kv::Error;
+use coracle_level::Error;
 
 use crate::resp::Reply;
 

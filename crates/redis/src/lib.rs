@@ -1,6 +1,6 @@
 //! Serves a Coracle key-value store to Redis clients.
 //!
-//! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_kv::store::Kv), such as an embedded node or an
+//! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_level::store::Kv), such as an embedded node or an
 //! in-memory store. Strings are ordinary keys, so Redis clients and other clients see the same data. [`Server`] has
 //! further settings, such as the [`Mode`], a Sentinel port and the cluster's [`Topology`]. For TLS, users and failover
 //! as in `coracle serve`, use `coracle-service`, which builds on this crate.

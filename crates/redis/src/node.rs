@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, Level, ReadAt,
     auth::{UserId, UserTable},
     handle::Sessions,

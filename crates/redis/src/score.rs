@@ -2,7 +2,7 @@
 
 use std::ops::{Bound, Range};
 
-use coracle_kv::collections::Score;
+use coracle_level::collections::Score;
 
 use crate::{error, number, resp::Reply};
 

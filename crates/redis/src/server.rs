@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use coracle_kv::store::Kv;
+use coracle_level::store::Kv;
 use coracle_listener::{Activity, Budget, cpu::Scheduler};
 use futures_util::FutureExt;
 use tokio::{
@@ -97,7 +97,6 @@ impl Server {
     }
 
     /// Shares a memory budget with other ports. By default, the server has 2 GiB of its own.
-    #[doc(hidden)]
     pub fn budget(mut self, budget: Budget) -> Server {
         self.setup.budget = budget;
         self
@@ -109,7 +108,7 @@ impl Server {
     /// It must run within a tokio runtime.
     ///
     /// A connection pipelines its writes only if the store [supports
-    /// ordering](coracle_kv::store::Pipeline::supports_order), as a node's store does.
+    /// ordering](coracle_level::store::Pipeline::supports_order), as a node's store does.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let address = |listener: &TcpListener| listener.local_addr().unwrap_or(self.setup.address);
         let (address, sentinel_address) = (address(&listener), self.sentinel.as_ref().map(address));

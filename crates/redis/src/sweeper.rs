@@ -7,11 +7,10 @@
 use std::{collections::BTreeSet, ops::Bound, sync::Weak, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Change, Condition, Error, Expiry, KeyRange, ReadAt, Result, Step, StepResult, Transaction,
     procedure::CLAIMS,
-    store::KvExt,
-    store::{ScanSpec, WriteRequest},
+    store::{KvExt, ScanSpec, WriteRequest},
 };
 use futures_util::StreamExt;
 use parking_lot::Mutex;
@@ -163,7 +162,7 @@ impl Sweeper {
         let transaction = Transaction { conditions, then: Vec::new(), otherwise: vec![clear, mark] };
         loop {
             let updated = self.node.caller.db.kv().update(WriteRequest::Transaction(transaction.clone()), None).await?;
-            let results = coracle_kv::Outcome::try_from(updated)?.results;
+            let results = coracle_level::Outcome::try_from(updated)?.results;
             if results.first() != Some(&StepResult::Removed(PAGE_LEN.into())) {
                 return Ok(());
             }

@@ -3,11 +3,11 @@
 use coracle::internal::probes as toolkit;
 use coracle_archive::internal::probes as archive;
 use coracle_etcd::internal::probes as etcd;
-use coracle_level::internal::probes as level;
+use coracle_level::machine::internal::probes as level;
 use coracle_node::internal::probes as node;
 use coracle_redis::internal::probes as redis;
 use coracle_replica::internal::probes as replica;
-use coracle_service_base::internal::probes as service;
+use coracle_service::internal::probes as service;
 use coracle_storage::internal::simulator::Probe;
 use coracle_storage_file::internal::probes as log;
 use coracle_storage_redb::internal::probes as redb;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::internal::probes as level;
+use coracle_level::machine::internal::probes as level;
 use coracle_redis::internal::probes as redis;
 use coracle_replica::internal::probes as replica;
 use coracle_storage::internal::simulator::{self, Bug, Gap, Mark, Probe, Recheck, Simulator};
@@ -47,13 +47,14 @@ pub(crate) fn all() -> impl Iterator<Item = Probe> {
         coracle_tables::internal::probes::ALL,
         coracle_kv::internal::probes::ALL,
         coracle_level::internal::probes::ALL,
+        coracle_level::machine::internal::probes::ALL,
         coracle_typed::internal::probes::ALL,
         coracle::internal::probes::ALL,
         coracle_archive::internal::probes::ALL,
         coracle_listener::internal::probes::ALL,
         coracle_redis::internal::probes::ALL,
         coracle_etcd::internal::probes::ALL,
-        coracle_service_base::internal::probes::ALL,
+        coracle_service::internal::probes::ALL,
     ];
     crates.into_iter().flatten().copied()
 }

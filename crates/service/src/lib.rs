@@ -28,14 +28,63 @@
 //! requires authentication. [`Builder::insecure`] opts out of the first rule, and [`Builder::client_cert_auth`]
 //! requires a certificate from every client.
 //!
-//! # Smaller builds
+//! # Features
 //!
-//! This crate always includes Redis and etcd. `coracle-service-base` has the same API, with a cargo feature for each.
+//! `etcd` and `redis` are enabled by default.
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `etcd` | etcd's v3 API on the gRPC port |
+//! | `redis` | The Redis port, with its Lua interpreter |
+//! | `tls` | TLS on the client ports |
+//!
+//! If any node has a Redis port, enable `redis` on all voters: the leader executes the other nodes' Redis commands,
+//! which otherwise conflict more often.
 
+#![cfg_attr(
+    not(all(feature = "etcd", feature = "redis")),
+    allow(dead_code, reason = "helpers for an omitted protocol; the full build still reports dead code")
+)]
+
+// Imports point one way: `server`, then the protocols (`grpc`, `redis`, `dashboard`), then `admin` and `auth`, then
+// `listener`.
+mod admin;
+mod auth;
+mod dashboard;
+mod error;
+mod grpc;
+mod listener;
+#[cfg(feature = "redis")]
+mod redis;
+mod server;
+mod text;
+mod typed;
+
+#[cfg(feature = "redis")]
+pub use coracle_redis::Mode as RedisMode;
+
+pub use self::{
+    error::{Error, Port},
+    server::{Builder, Listeners, Server},
+    typed::TypedAccess,
+};
+
+/// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.
 #[doc(hidden)]
-pub use coracle_service_base::internal;
-#[doc(inline)]
-pub use coracle_service_base::{Builder, Error, Listeners, Port, RedisMode, Server, TypedAccess};
+pub mod internal {
+    pub mod probes;
+
+    pub use crate::{
+        admin::{name, node_state, rates},
+        auth::{recovery::RecoveryToken, secret::new_token},
+        listener::open_files,
+    };
+
+    /// Text notation for bytes.
+    pub mod text {
+        pub use crate::text::{bytes, json, line, printable, printable_field, put_escapes};
+    }
+}
 
 #[cfg(all(doctest, feature = "tls"))]
 #[doc = include_str!("../../../docs/guides/embedding.md")]

@@ -20,12 +20,14 @@ use coracle_core::{Index, Rng, Time};
 use coracle_level::{
     Condition, Revision, Transaction,
     handle::Committed,
-    internal::ComparisonFeed,
-    store::{IdempotencyKey, ScanSpec, SessionId, SessionLimits, WriteRequest},
-    wire::{
-        Command, CommandReply, Op, Query, QueryReply, Txn, decode_answer, decode_command, decode_reply, decode_updated,
-        encode_command, encode_query, encode_update,
+    machine::{
+        internal::ComparisonFeed,
+        wire::{
+            Command, CommandReply, Op, Query, QueryReply, Txn, decode_answer, decode_command, decode_reply,
+            decode_updated, encode_command, encode_query, encode_update,
+        },
     },
+    store::{IdempotencyKey, ScanSpec, SessionId, SessionLimits, WriteRequest},
 };
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};

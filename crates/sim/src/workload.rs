@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::{NodeId, Rng, Time};
-use coracle_level::internal::ComparisonFeed;
+use coracle_level::machine::internal::ComparisonFeed;
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};
 

@@ -48,7 +48,6 @@ mod format;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
-#[doc(hidden)]
 pub mod inspect;
 mod layout;
 mod log;
@@ -92,7 +91,6 @@ use crate::{
 };
 
 pub use layout::Layout;
-#[doc(hidden)]
 pub use layout::StoreKvEngine;
 
 /// Support for other Coracle crates. Not covered by the compatibility promise.

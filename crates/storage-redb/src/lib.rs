@@ -44,7 +44,6 @@ mod engine;
 mod file;
 mod handle;
 mod row;
-#[doc(hidden)]
 pub mod salvage;
 #[cfg(test)]
 mod tests;
@@ -151,7 +150,6 @@ impl RedbEngine {
 
     /// Lets a group delete damaged databases when it gives up its data, if `is_sole` finds that the node has no other
     /// group. A damaged database cannot be asked which groups it contains.
-    #[doc(hidden)]
     pub fn set_sole_group_check(&self, is_sole: impl Fn(GroupId) -> bool + Send + Sync + 'static) {
         self.engines.is_sole_group.get_or_init(|| Box::new(is_sole));
     }

@@ -1,6 +1,6 @@
 //! Row encoding. A row holds its value, or a pointer into the [value log](crate::value_log).
 
-use coracle_storage::crc32;
+use coracle_storage::internal::crc32;
 
 /// Size of a row's trailing CRC-32, which covers the key and the value.
 const CHECKSUM_BYTES: usize = 4;

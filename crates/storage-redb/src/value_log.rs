@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use coracle_storage::{Result, StorageError, ValueStart, crc32, files};
+use coracle_storage::{Result, StorageError, ValueStart, files, internal::crc32};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{

@@ -41,7 +41,7 @@ pub(crate) fn record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: 
 /// Returns `body` as a record with a valid checksum.
 pub(crate) fn sealed(name: &str, body: &[u8]) -> Vec<u8> {
     let mut out = vec![codec::VERSION];
-    out.extend_from_slice(&coracle_storage::crc32(name.as_bytes(), body).to_le_bytes());
+    out.extend_from_slice(&coracle_storage::internal::crc32(name.as_bytes(), body).to_le_bytes());
     out.extend_from_slice(body);
     out
 }

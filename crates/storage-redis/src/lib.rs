@@ -213,7 +213,6 @@ impl RedisStore {
     ///
     /// # Errors
     /// Fails like [`open`](RedisStore::open).
-    #[doc(hidden)]
     pub fn open_with_takeover(url: &RedisUrl, options: RedisOptions, takeover: Duration) -> Result<RedisStore> {
         RedisStore::open_url(url, options, takeover, Purpose::Run)
     }

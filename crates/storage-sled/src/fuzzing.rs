@@ -39,7 +39,7 @@ fn record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &[u8], data
 
 /// Adds the version and checksum to the body of record `name`.
 pub(crate) fn sealed(name: &[u8], body: &[u8]) -> Vec<u8> {
-    [&[codec::VERSION], &coracle_storage::crc32(name, body).to_le_bytes()[..], body].concat()
+    [&[codec::VERSION], &coracle_storage::internal::crc32(name, body).to_le_bytes()[..], body].concat()
 }
 
 /// Encodes a record body, without version and checksum.

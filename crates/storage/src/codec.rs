@@ -1,6 +1,6 @@
 //! Record encoding, which is public as `files::codec`. It is separate so that adapters without files can use it.
 
-use crate::{Result, StorageError, crc32};
+use crate::{Result, StorageError, internal::crc32};
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Display;
@@ -25,7 +25,6 @@ pub fn seal(name: &[u8], value: &impl Serialize, out: &mut Vec<u8>) -> Result<()
 }
 
 /// Like [`seal`], but errors call the record `label`.
-#[doc(hidden)]
 pub fn seal_as(label: impl Display, name: &[u8], value: &impl Serialize, out: &mut Vec<u8>) -> Result<()> {
     out.clear();
     out.resize(HEADER, VERSION);

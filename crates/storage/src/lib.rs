@@ -65,7 +65,6 @@ mod snapshot;
 mod store;
 
 #[cfg(feature = "codec")]
-#[doc(hidden)]
 pub mod codec;
 #[cfg(feature = "conformance")]
 pub mod conformance;
@@ -78,12 +77,8 @@ pub mod internal;
 #[cfg(feature = "rows")]
 mod rows;
 
-#[doc(hidden)]
-pub use checksum::crc32;
 pub use consistency::Consistency;
 pub use disk_policy::{DiskMeasurement, Growth};
-#[doc(hidden)]
-pub use error::panic_message;
 pub use error::{Result, StorageError};
 pub use external::{ExternalMachine, LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
@@ -105,7 +100,6 @@ pub use roles::{
 #[cfg(feature = "rows")]
 pub use rows::Rows;
 #[cfg(feature = "rows")]
-#[doc(hidden)]
 pub use rows::kv::MemoryKvStore;
 pub use shape::{Bounded, LogEnd, LogShape};
 pub use snapshot::{SnapshotStore, SnapshotWriter};

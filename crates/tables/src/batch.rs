@@ -29,10 +29,12 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Creates an empty batch, for a store that does or does not keep the rows of in-memory tables.
     pub fn new(keeps_tables: bool) -> Batch {
         Batch { keeps_tables, rows: IndexMap::new(), copies: Vec::new(), bytes: 0, has_data: false }
     }
 
+    /// Returns whether the rows of in-memory tables are stored. A volatile store has no use for them.
     pub fn keeps_tables(&self) -> bool {
         self.keeps_tables
     }
@@ -59,6 +61,7 @@ impl Batch {
         if self.rows.is_empty() { None } else { self.rows.get(row) }
     }
 
+    /// Sets a row, or deletes it if `value` is `None`.
     pub fn set(&mut self, row: Bytes, value: Option<Bytes>) {
         self.bytes += ROW_BYTES + row.len() + value.as_ref().map_or(0, Bytes::len);
         self.has_data |= row.first() == Some(&DATA);
@@ -94,6 +97,7 @@ impl Batch {
         self.bytes == 0
     }
 
+    /// Returns the number of changed rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum size of an encoded command, query, reply or answer. It fits messages with every limit at its ceiling.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
+/// Returns the bincode configuration of all messages.
 pub fn format() -> Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> {
     config::legacy().with_limit::<MESSAGE_BYTES_MAX>()
 }
@@ -16,6 +17,7 @@ pub fn encode<T: Serialize>(version: u8, message: &T, bytes: usize) -> Bytes {
     append(Vec::with_capacity(bytes), version, message)
 }
 
+/// Appends a version byte and a message to `out`.
 pub fn append<T: Serialize>(mut out: Vec<u8>, version: u8, message: &T) -> Bytes {
     out.push(version);
     // Writing to memory cannot fail, and neither can these types' serializers.
@@ -25,6 +27,7 @@ pub fn append<T: Serialize>(mut out: Vec<u8>, version: u8, message: &T) -> Bytes
     out.into()
 }
 
+/// Decodes a message with the `expected` version byte. Errors call it `what`.
 pub fn decode<'a, T: Deserialize<'a>>(expected: u8, what: &str, bytes: &'a [u8]) -> Result<T, String> {
     let invalid = |why: String| format!("invalid {what}: {why}");
     if bytes.len() > MESSAGE_BYTES_MAX {

@@ -3,12 +3,9 @@
 //!
 //! Applications use them through `coracle-level` or `coracle-typed`, which re-export the public types.
 
-#[doc(hidden)]
 pub mod batch;
 pub mod comparison;
-#[doc(hidden)]
 pub mod encoding;
-#[doc(hidden)]
 pub mod rows;
 pub mod session;
 

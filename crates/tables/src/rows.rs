@@ -47,10 +47,12 @@ pub const SESSION: u8 = b's';
 /// Row kind for cached replies.
 pub const REPLY: u8 = b'r';
 
+/// Returns the key of a session's row.
 pub fn session_key(id: u64) -> Bytes {
     numbered_key(SESSION, id, &[])
 }
 
+/// Returns the key of a stored reply's row.
 pub fn reply_key(id: u64, sequence: u64) -> Bytes {
     numbered_key(REPLY, id, &sequence.to_be_bytes())
 }
@@ -74,14 +76,19 @@ pub fn parse_reply(row: &[u8]) -> Result<(u64, u64)> {
     }
 }
 
+/// A stored session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionRow {
+    /// The sequence number up to which the client has received all replies.
     pub floor: u64,
+    /// The log index at which the session was last used.
     pub last_used: u64,
+    /// The maximum number of replies that the session keeps.
     pub pending_max: u32,
 }
 
 impl SessionRow {
+    /// Encodes the row's value.
     pub fn encode(self) -> Bytes {
         let mut out = BytesMut::with_capacity(21);
         out.put_u8(VERSION);
@@ -91,6 +98,7 @@ impl SessionRow {
         out.freeze()
     }
 
+    /// Decodes the value of `row`.
     pub fn decode(row: &[u8], bytes: &[u8]) -> Result<SessionRow> {
         let mut bytes = after_version(row, bytes, 20)?;
         let decoded = SessionRow { floor: bytes.get_u64(), last_used: bytes.get_u64(), pending_max: bytes.get_u32() };
@@ -98,18 +106,22 @@ impl SessionRow {
     }
 }
 
+/// A stored reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplyRow {
     /// The write's log index.
     pub index: u64,
+    /// The encoded reply.
     pub reply: Bytes,
 }
 
 impl ReplyRow {
+    /// Encodes the row's value.
     pub fn encode(&self) -> Bytes {
         numbered_key(VERSION, self.index, &self.reply)
     }
 
+    /// Decodes the value of `row`.
     pub fn decode(row: &[u8], mut bytes: Bytes) -> Result<ReplyRow> {
         after_version(row, &bytes, 8)?;
         bytes.advance(1);

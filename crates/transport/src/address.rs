@@ -135,7 +135,6 @@ impl Address {
     }
 
     /// Returns the port, if the address has one.
-    #[doc(hidden)]
     pub fn port(&self) -> Option<u16> {
         match self.route {
             Route::Tcp { port, .. } | Route::Grpc { port, .. } => Some(port),

@@ -53,7 +53,6 @@ pub use fault::{Fault, FaultCounters, LogLimit};
 pub use frame::{Frame, Peer};
 pub use hello::{Features, GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal};
 pub use message_check::{Impossible, check_message};
-#[doc(hidden)]
 pub use network::{Network, network};
 pub use peer_table::PeerTable;
 pub use traits::{Host, PeerStats, RefusalScope, Sent, Transport, TransportError};

@@ -19,7 +19,6 @@ mod state_storage;
 mod store_record;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod wire;
 
 pub use context::ApplyContext;

@@ -28,7 +28,6 @@ impl Default for Options {
 }
 
 /// Defines the setters for [`Options`], on a type that has a `configure` method.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! option_setters {
     () => {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes};
-use coracle_storage::{Result, SnapshotSource, StorageError, panic_message};
+use coracle_storage::{Result, SnapshotSource, StorageError, internal::panic_message};
 
 use crate::{
     ledger::{Ledger, Rows, check_version},

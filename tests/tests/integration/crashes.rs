@@ -15,8 +15,8 @@ use coracle::{
     client::Client,
     level::{
         Error, Level,
+        machine::wire::{Op, Txn},
         store::KvExt,
-        wire::{Op, Txn},
     },
 };
 use coracle_tests::{cluster::Cluster, node::Node, state, wait::eventually};

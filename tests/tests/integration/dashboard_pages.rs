@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use coracle::level::wire::{Op, Txn};
+use coracle::level::machine::wire::{Op, Txn};
 use coracle_tests::{
     browser::Browser,
     cli::shell,

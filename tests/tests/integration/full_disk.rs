@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle::level::wire::{Op, Txn};
+use coracle::level::machine::wire::{Op, Txn};
 use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,

@@ -18,8 +18,8 @@ use coracle::{
     core::{ClusterId, GroupId, Incarnation, NodeId},
     level::{
         Error,
+        machine::wire::{Op, Txn},
         store::KvExt,
-        wire::{Op, Txn},
     },
     transport::{GroupHello, Hello, PROTOCOL_VERSION},
 };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, io::BufRead, path::Path};
 
-use coracle::level::wire::{Op, Txn};
+use coracle::level::machine::wire::{Op, Txn};
 use coracle_tests::{
     cluster::Cluster,
     http,

@@ -6,8 +6,8 @@ use coracle::{
     StorageUrl,
     core::NodeId,
     level::{
+        machine::wire::{Op, Txn},
         store::{IdempotencyKey, KvExt},
-        wire::{Op, Txn},
     },
     open_store,
     storage::Identity,

@@ -4,10 +4,10 @@ use std::fs::File;
 
 use coracle::{
     Recovery, StorageUrl, StoreOptions,
-    level::store::KvExt,
     level::{
         Prefix,
-        wire::{Op, Txn},
+        machine::wire::{Op, Txn},
+        store::KvExt,
     },
     open_store_with,
 };

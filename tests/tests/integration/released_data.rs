@@ -38,9 +38,11 @@ use coracle::{
     client::{Client, ClientOptions, Credentials, pb},
     level::{
         Error, Expiry, LeaseId, Level, Revision,
-        machine::{LevelMachine, LevelOptions, read_backup},
+        machine::{
+            LevelMachine, LevelOptions, read_backup,
+            wire::{Op, Query, Txn, decode_answer, encode_query},
+        },
         store::{IdempotencyKey, KvExt, SessionId, WriteRequest, WriteResponse},
-        wire::{Op, Query, Txn, decode_answer, encode_query},
     },
     open_store,
     storage::{MachineRoles, StateMachine},

@@ -12,8 +12,8 @@ use coracle_client::{
     },
 };
 use coracle_level::{
+    machine::wire::{Op, Txn},
     store::KvExt,
-    wire::{Op, Txn},
 };
 use tonic::{Streaming, transport::Channel};
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_etcd::{Client, pb};
+use coracle_etcd::{internal::Client, pb};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::JoinSet, time};
 use tonic::transport::Endpoint;

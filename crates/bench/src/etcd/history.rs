@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_etcd::{
-    Client,
+    internal::Client,
     pb::{self, request_op::Request, watch_request::RequestUnion},
 };
 use tokio::{task::JoinSet, time};

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use parking_lot::Mutex;
 use tonic::{Response, Status};
 

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{Error, Result};
+use coracle_level::{Error, Result};
 use tonic::{Response, Streaming};
 
 use super::ClusterError;

@@ -1,6 +1,6 @@
 //! Node metrics and diagnostics.
 
-use coracle_kv::{Error, Result};
+use coracle_level::{Error, Result};
 use tokio::time;
 use tonic::Response;
 

@@ -1,6 +1,6 @@
 //! The data size, its quota, and disk space.
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use tonic::Status;
 
 use super::ClusterError;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{Error, Result};
+use coracle_level::{Error, Result};
 use tokio::time;
 
 use super::ClusterError;

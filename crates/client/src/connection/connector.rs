@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use hyper_util::client::legacy::connect::HttpConnector;
 use tokio::time;
 use tonic::{

@@ -2,7 +2,7 @@
 
 use std::error::Error as _;
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use tonic::{Code, Status};
 
 use super::connector::failed_probe;

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::{
+use coracle_level::{
     Error,
     store::{Answer, Call},
 };

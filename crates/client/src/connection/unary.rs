@@ -1,6 +1,6 @@
 //! Sends a call to `KeyValueStore` as a request of its own.
 
-use coracle_kv::{
+use coracle_level::{
     Result, Revision,
     store::{Answer, Call, SessionId},
 };

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use coracle_kv::internal::unless_timed_out;
+use coracle_level::internal::unless_timed_out;
 use tokio::time::Instant;
 
 use super::{DURATION_MAX, Inner, discovery::status};

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use tokio::{
     task::JoinSet,
     time::{self, Instant},

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_kv::{Result, Revision, internal::within};
+use coracle_level::{Result, Revision, internal::within};
 
 use super::DURATION_MAX;
 use crate::connection::Endpoint;
@@ -74,7 +74,7 @@ impl SnapshotLeases {
 
 #[cfg(test)]
 mod tests {
-    use coracle_kv::Error;
+    use coracle_level::Error;
 
     use super::*;
     use crate::{

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::internal::Backoff;
+use coracle_level::internal::Backoff;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,

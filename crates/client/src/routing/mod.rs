@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::{
+use coracle_level::{
     Error, ReadAt, Result,
     internal::{Backoff, unless_timed_out},
     store::Call,

@@ -7,7 +7,7 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, HandleOptions,
     internal::{SESSION_PENDING, SessionHost, SessionPool, retry},
     store::{IdempotencyKey, SessionId},

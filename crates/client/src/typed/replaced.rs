@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use tokio::task::JoinSet;
 
 use crate::{

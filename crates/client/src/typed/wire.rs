@@ -1,7 +1,7 @@
 //! Converts typed requests and results to and from their messages.
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, ReadAt, Result,
     store::{IdempotencyKey, SessionId},
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{
+use coracle_level::{
     Error, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, StepResult, Transaction, Versioned,
     handle::Committed,
     store::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, KeyRange, LeaseId, Result, Revision,
     history::{
         Event, EventPage, EventQuery, HistoryCommand, HistoryStatus, Operand, Position, RangePage, RangeQuery, Record,

@@ -6,12 +6,12 @@ use coracle_level::{
     auth::UserId,
     handle::Committed,
     history::*,
+    machine::wire::{Op, Txn},
     procedure::{Effect, Effects},
     store::{
         Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
         WriteResponse,
     },
-    wire::{Op, Txn},
 };
 
 use super::*;

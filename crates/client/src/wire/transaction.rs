@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{Condition, Expiry, LeaseId, Result, Revision, Step, StepResult, Transaction};
+use coracle_level::{Condition, Expiry, LeaseId, Result, Revision, Step, StepResult, Transaction};
 
 use super::{history, range_from_wire, range_to_wire, ttl_ms, unknown, unknown_result, value_from_wire, value_to_wire};
 use crate::pb::{

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, status};
 use coracle_level::{
     Error, ReadAt, Revision,
+    machine::wire::{Op, Txn},
     store::{IdempotencyKey, KvExt, SessionId},
-    wire::{Op, Txn},
 };
 use coracle_wait::until_async;
 use tonic::Status;

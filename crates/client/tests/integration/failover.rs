@@ -12,8 +12,8 @@ use coracle_client::{Client, ClientOptions, ConnectError, pb};
 use coracle_level::{
     Error, HandleOptions, Level, ReadAt, Revision,
     handle::Sessions,
+    machine::wire::{Op, Txn},
     store::{IdempotencyKey, KvExt, SessionId},
-    wire::{Op, Txn},
 };
 use coracle_wait::until_async;
 

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use crate::common::{Node, leader, put, unused_address};
 use coracle_client::{Client, ClientOptions, pb};
-use coracle_level::{ReadAt, store::KvExt, wire::Txn};
+use coracle_level::{ReadAt, machine::wire::Txn, store::KvExt};
 use coracle_wait::until_async;
 
 fn options() -> ClientOptions {

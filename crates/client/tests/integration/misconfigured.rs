@@ -10,8 +10,8 @@ use std::{
 use coracle_client::{Client, ClientOptions, ConnectError};
 use coracle_level::{
     Error,
+    machine::wire::Txn,
     store::{IdempotencyKey, KvExt, SessionId},
-    wire::Txn,
 };
 use coracle_test_kit::proxy::Proxy;
 use coracle_wait::until_async;

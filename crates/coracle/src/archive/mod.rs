@@ -9,7 +9,7 @@ mod record;
 use std::{sync::Arc, time::Duration};
 
 use coracle_core::Index;
-use coracle_level::{Error, internal::ComparisonFeed};
+use coracle_level::{Error, machine::internal::ComparisonFeed};
 use coracle_node::{
     Problem, WeakGroup,
     internal::{ArchiveHandle, change_archive_record},

@@ -30,7 +30,7 @@ use crate::{
     machine::MachineChanges,
     prepared_group::{Place, PreparedGroup},
     settings::GroupSettings,
-    space::Volume,
+    space::SharedVolume,
     typed,
 };
 
@@ -150,7 +150,7 @@ impl PreparedStore {
     pub(crate) fn open(
         main: &PreparedGroup,
         store: &Arc<dyn Store>,
-        volume: Arc<Volume>,
+        volume: Arc<SharedVolume>,
     ) -> Result<Option<PreparedStore>, BuildError> {
         let link = match &main.machine.changes {
             MachineChanges::KeyValue(_) => return Ok(None),

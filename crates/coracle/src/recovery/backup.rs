@@ -94,7 +94,6 @@ impl Node {
     }
 
     /// Like [`Kv::backup`], but needs no quorum and includes only the writes that this node has applied.
-    #[doc(hidden)]
     pub async fn stale_backup(&self) -> coracle_level::Result<Box<dyn SnapshotSource>> {
         match &self.parts.local {
             Some(local) => local.backup_at(Consistency::Stale).await,

@@ -30,8 +30,7 @@ const VERSION: u8 = 1;
 const VERSION_WITH_STORE: u8 = 2;
 
 /// Returns whether `head` starts a backup with a header.
-#[doc(hidden)]
-pub fn is_library_backup(head: &[u8]) -> bool {
+pub(super) fn is_library_backup(head: &[u8]) -> bool {
     head.starts_with(&MAGIC) || head.starts_with(&LINEAGE_MAGIC)
 }
 

@@ -48,7 +48,6 @@ use coracle_storage::StorageError;
 
 pub use self::{
     backup::{Backup, BackupError},
-    format::is_library_backup,
     groups::{Recovery, RestoredGroup, StoredGroup},
     restore::{RestoredCluster, restore, restore_at},
     stopped_node::{BackupReader, StoppedNode},

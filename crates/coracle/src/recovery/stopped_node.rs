@@ -67,7 +67,6 @@ impl StoppedNode {
     }
 
     /// Returns whether the store holds groups other than group 1, which a backup omits.
-    #[doc(hidden)]
     pub fn has_other_groups(&self) -> bool {
         self.identity.clusters.keys().any(|group| *group != GROUP)
     }

@@ -13,9 +13,11 @@ use std::{
 use coracle_core::{GroupId, RejectReason};
 use coracle_level::{
     Error, Result,
-    internal::SizeFeed,
-    machine::DataSize,
-    wire::{decode_administered, encode_quota, growth},
+    machine::{
+        DataSize,
+        internal::SizeFeed,
+        wire::{decode_administered, encode_quota, growth},
+    },
 };
 use coracle_node::{DiskReserve, DiskUsage, RequestError, StartOptions};
 use coracle_storage::{
@@ -45,7 +47,7 @@ pub struct Defragmented {
 
 /// The groups that share a store.
 #[derive(Default)]
-pub(crate) struct Volume {
+pub(crate) struct SharedVolume {
     groups: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -53,7 +55,7 @@ pub(crate) struct Volume {
 pub(crate) struct Space {
     store: Weak<dyn Store>,
     pub(crate) directory: Option<PathBuf>,
-    volume: Arc<Volume>,
+    volume: Arc<SharedVolume>,
     group: GroupId,
     /// `None` for a custom state machine.
     size: Option<SizeFeed>,
@@ -65,7 +67,7 @@ impl Space {
     /// commands cannot be classified.
     pub(crate) fn new(
         store: &Arc<dyn Store>,
-        volume: Arc<Volume>,
+        volume: Arc<SharedVolume>,
         group: GroupId,
         machine: &Machine,
         reserve_bytes: Option<u64>,

@@ -14,10 +14,12 @@ use coracle_core::Time;
 use coracle_level::{
     auth::UserId,
     history::HistoryCommand,
-    internal::{ComparisonFeed, RoomRequest},
-    machine::Feeds,
+    machine::{
+        Feeds,
+        internal::{ComparisonFeed, RoomRequest},
+        wire::{CommandReply, decode_reply, encode_update_of},
+    },
     store::WriteRequest,
-    wire::{CommandReply, decode_reply, encode_update_of},
 };
 use coracle_node::{Group, WeakGroup, internal::propose_unchecked};
 use coracle_storage::internal::{DiskPolicy, simulator::limit};

@@ -28,7 +28,7 @@ type Configure = Arc<dyn Fn(usize, Builder) -> BoxFuture<'static, Builder> + Sen
 
 /// The value that a node's configuration function returns: its [`Builder`], or a future that yields it.
 pub trait Configured: Send + 'static {
-    #[doc(hidden)]
+    /// Returns the finished builder.
     fn into_builder(self) -> BoxFuture<'static, Builder>;
 }
 

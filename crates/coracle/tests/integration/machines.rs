@@ -8,8 +8,8 @@ use coracle::{
     BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinRefusal, JoinRole,
     MembershipError, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
     core::{Base, EntryBatch, GroupId, Index, NodeId},
-    level::{
-        machine::{LevelMachine, LevelOptions},
+    level::machine::{
+        LevelMachine, LevelOptions,
         wire::{Query, encode_query},
     },
     open_store, restore,

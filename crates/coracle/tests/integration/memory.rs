@@ -16,11 +16,10 @@ use coracle::{
     BuildError, Builder, Detail, FoundingRefusal, MemoryNetwork, Node, Observation, RequestError, StartError,
     StopReason,
     core::{RejectReason, Role},
-    level::store::KvExt,
     level::{
         Error, ReadAt,
-        store::{Answer, Call, Pipeline, ScanSpec},
-        wire::{Op, Txn},
+        machine::wire::{Op, Txn},
+        store::{Answer, Call, KvExt, Pipeline, ScanSpec},
     },
     prelude::*,
     storage::Store,

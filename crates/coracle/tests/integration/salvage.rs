@@ -14,9 +14,12 @@ use coracle::{
     level::{
         KeyRange,
         auth::{UserChange, UserCommand, UserId, UserRole},
-        internal::Losses,
-        machine::{BackupSummary, LevelMachine, LevelOptions, read_backup},
-        wire::{Command, Op, Txn, encode_command_of, encode_user_command},
+        machine::{
+            BackupSummary, LevelMachine, LevelOptions,
+            internal::Losses,
+            read_backup,
+            wire::{Command, Op, Txn, encode_command_of, encode_user_command},
+        },
     },
     open_store,
 };

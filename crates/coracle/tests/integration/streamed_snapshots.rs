@@ -12,9 +12,7 @@ use coracle_core::{
 };
 use coracle_level::{
     auth::{UserChange, UserCommand, UserRole},
-    internal::RoomRequest,
-    machine::{LevelMachine, LevelOptions},
-    wire::encode_user_command,
+    machine::{LevelMachine, LevelOptions, internal::RoomRequest, wire::encode_user_command},
 };
 use coracle_storage::{
     Health, Intercepted, Interceptor, LogBatch, MachineRoles, Rebuildable, StateMachine, Store, Streamed,
@@ -43,7 +41,7 @@ fn add_user(machine: &mut LevelMachine) -> (SnapshotMeta, Vec<u8>) {
     machine.apply(&[EntryBatch::new(Index(1), Term(1), entries)], &mut Vec::new()).unwrap();
     let mut source = machine.snapshot().unwrap();
     let bytes: Vec<u8> = std::iter::from_fn(|| source.read(16).unwrap()).flatten().collect();
-    let (size, checksum) = (bytes.len() as u64, coracle_storage::crc32(&[], &bytes));
+    let (size, checksum) = (bytes.len() as u64, coracle_storage::internal::crc32(&[], &bytes));
     let (last_included_index, last_included_term, membership_index) = (Index(2), Term(1), Index(1));
     (
         SnapshotMeta {

@@ -1,6 +1,6 @@
 //! The server simulator's probes in this crate.
 
-coracle_kv::internal::simulator::declare_probes! {
+coracle_level::internal::simulator::declare_probes! {
     /// A read-only transaction has its revision and its permissions, and has not read its ranges.
     READ_TXN_AUTHORIZED: Gap;
     /// A transaction runs again because a range that it reads contains expired keys.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use coracle_kv::{Change, history::Event};
+use coracle_level::{Change, history::Event};
 use coracle_listener::{SMALL_BYTES, history::Encoding};
 use prost::{Message as _, encoding};
 
@@ -59,7 +59,7 @@ impl Messages {
 
 #[cfg(test)]
 mod tests {
-    use coracle_kv::{Revision, Value, history::Record};
+    use coracle_level::{Revision, Value, history::Record};
 
     use super::*;
 

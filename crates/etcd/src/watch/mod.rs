@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Changes, Error, ReadAt, Revision, auth::Users, history::HistoryStatus, store::ReadRequest};
+use coracle_level::{Changes, Error, ReadAt, Revision, auth::Users, history::HistoryStatus, store::ReadRequest};
 use coracle_listener::{
     Purpose, Reservation, SMALL_BYTES, cpu,
     history::{self, Advance, Interest},
@@ -60,7 +60,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a response's events. Most gRPC libraries accept no more.
 const RESPONSE_BYTES_MAX: usize = (2 << 30) - SMALL_BYTES;
 
-type Read = BoxFuture<'static, std::result::Result<(i64, coracle_kv::Result<Advance>), Aborted>>;
+type Read = BoxFuture<'static, std::result::Result<(i64, coracle_level::Result<Advance>), Aborted>>;
 
 /// The watchers on one gRPC stream.
 struct Watchers {
@@ -75,7 +75,7 @@ struct Watchers {
     users_changed: BoxFuture<'static, ()>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    signals: SelectAll<BoxStream<'static, (i64, coracle_kv::Result<Changes>)>>,
+    signals: SelectAll<BoxStream<'static, (i64, coracle_level::Result<Changes>)>>,
     reads: FuturesUnordered<Read>,
     /// The watchers to serve, each with the hub's answer if it has just received one.
     queue: VecDeque<(i64, Option<Advance>)>,
@@ -301,7 +301,7 @@ impl Watchers {
     }
 
     /// Handles an item from the store's watch.
-    async fn receive(&mut self, id: i64, signal: coracle_kv::Result<Changes>) -> Result<()> {
+    async fn receive(&mut self, id: i64, signal: coracle_level::Result<Changes>) -> Result<()> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let Changes { revision, changes } = match signal {
             Ok(changes) => changes,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_kv::{Error, Revision};
+use coracle_level::{Error, Revision};
 use coracle_listener::{Reservation, history::Interest};
 use futures_util::future::AbortHandle;
 use tokio::time::Instant;
@@ -97,11 +97,11 @@ impl Watcher {
 mod tests {
     use std::sync::Arc;
 
-    use coracle_kv::{
+    use coracle_level::MemoryKv;
+    use coracle_level::{
         KeyRange, Level, WriteBatch,
         history::{HistoryCommand, Retention},
     };
-    use coracle_level::MemoryKv;
     use coracle_listener::{Budget, Purpose};
     use futures_util::future::join_all;
 

@@ -1,7 +1,7 @@
 //! Alarms, and the health check that reports them.
 
 use coracle_etcd::{
-    Code, Status,
+    internal::{Code, Status},
     pb::{self, AlarmType, alarm_request::AlarmAction},
 };
 

@@ -2,7 +2,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use coracle::{Node, testing::TestCluster};
-use coracle_etcd::{Client, pb};
+use coracle_etcd::{internal::Client, pb};
 use coracle_service::{Port, Server};
 use futures_util::stream;
 use tokio::{sync::mpsc, time::timeout};

@@ -7,7 +7,7 @@ use std::{env, net::SocketAddr, process::Command, time::Duration};
 
 use bytes::Bytes;
 use coracle_etcd::{
-    Client,
+    internal::Client,
     pb::{self, compare::TargetUnion, request_op::Request, response_op::Response},
 };
 use coracle_test_kit::{ports, process::Process};

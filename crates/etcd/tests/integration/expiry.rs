@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use coracle_etcd::{
-    Client,
+    internal::Client,
     pb::{self, request_op::Request, response_op::Response},
 };
 use coracle_level::{Expiry, Level, Step, Transaction};

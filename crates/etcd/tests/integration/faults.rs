@@ -7,7 +7,7 @@ use std::{
 
 use coracle::testing::TestCluster;
 use coracle_etcd::{
-    Client,
+    internal::Client,
     pb::{self, compare::TargetUnion, request_op::Request},
 };
 use coracle_test_scope::quick_or_full;

@@ -2,7 +2,7 @@
 
 use coracle::testing::TestCluster;
 use coracle_etcd::{
-    Code,
+    internal::Code,
     pb::{self, request_op::Request, response_op::Response},
 };
 

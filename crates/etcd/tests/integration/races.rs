@@ -4,13 +4,13 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use coracle_etcd::{Login, Server, SingleNode};
-use coracle_kv::{
+use coracle_level::MemoryKv;
+use coracle_level::{
     Error, KeyRange, Level, Result,
     auth::{UserChange, UserCommand, UserId, UserRole, UserTable, Users},
     history::{Event, HistoryCommand, Retention},
     store::{self, Answer, Call, ChangeStream, Kv, ReadRequest, WatchSpec},
 };
-use coracle_level::MemoryKv;
 use coracle_listener::{
     Account, Budget,
     history::{Encoding, Hub, Interest},

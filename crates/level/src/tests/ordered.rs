@@ -8,15 +8,12 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{Entry, EntryBatch, Rng, Term};
-use coracle_storage::StateMachine;
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, Membership, NodeId, Rng, Term};
+use coracle_storage::{MemoryKvStore, StateMachine};
 use parking_lot::MutexGuard;
 
 use super::support::*;
-use crate::{
-    machine::{command::encode_ordered, map_store::MapStore},
-    wire::{Command, CommandReply, decode_reply, encode_command},
-};
+use crate::machine::wire::{Command, CommandReply, decode_reply, encode_command, encode_ordered};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fate {
@@ -42,8 +39,19 @@ struct State {
 
 impl Network {
     fn new(seed: u64, format: u32) -> Network {
-        let mut machine = LevelMachine::open(Arc::new(MapStore::new()), LevelOptions::default()).unwrap();
-        machine.restore_format((coracle_core::ClusterFormat::of(format).unwrap(), format), 0);
+        let mut machine = LevelMachine::open(Arc::new(MemoryKvStore::default()), LevelOptions::default()).unwrap();
+        let mut membership = Membership::of_voters([NodeId(1)]);
+        membership.format = format;
+        machine
+            .apply(
+                &[EntryBatch::new(
+                    Index(1),
+                    Term(1),
+                    [Entry { kind: EntryKind::Membership, data: membership.encode() }],
+                )],
+                &mut Vec::new(),
+            )
+            .unwrap();
         let rng = Rng::new(seed);
         let fates = vec![Fate::Answered];
         Network(Arc::new(Mutex::new(State { machine, rng, fates, delayed: Vec::new(), batch_max: 0 })))

@@ -17,13 +17,13 @@ pub(super) use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(super) use crate::{
-    api::*,
     codec::*,
     handle::*,
     machine::{LevelMachine, LevelOptions},
     store::OrderedWriter,
     *,
 };
+pub(super) use coracle_kv::*;
 
 #[derive(Clone, Debug)]
 pub(super) enum Fault {

@@ -276,7 +276,7 @@ impl Account {
     }
 
     fn check_size(&self, purpose: Purpose, bytes: usize) -> Result<()> {
-        coracle_kv::internal::within("client_memory", self.budget().reservation_bytes_max(purpose), bytes)
+        coracle_kv::limits::within("client_memory", self.budget().reservation_bytes_max(purpose), bytes)
     }
 
     /// Waits until the rule permits `bytes`, and takes them.

@@ -101,7 +101,7 @@ impl Reservation {
         let step = if total <= SMALL_BYTES { 4 << 10 } else { SMALL_BYTES };
         let target = total.checked_next_multiple_of(step).unwrap_or(usize::MAX);
         let size_max = self.account.budget().reservation_bytes_max(self.purpose);
-        coracle_kv::internal::within("client_memory", size_max, total)?;
+        coracle_kv::limits::within("client_memory", size_max, total)?;
         if !self.account.try_extend(
             self.purpose,
             (self.bytes, target.min(size_max) - self.bytes),

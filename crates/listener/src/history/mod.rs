@@ -10,10 +10,10 @@ mod page;
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use coracle_kv::{
-    Error, HandleOptions, ReadAt, Result, Revision,
+    Error, HandleOptions, Kv, KvExt, ReadAt, ReadRequest, Result, Revision,
     history::{EventPage, EventQuery, Position},
-    internal::{retry, simulator::limit},
-    store::{Kv, KvExt, ReadRequest},
+    internal::simulator::limit,
+    retry,
 };
 use parking_lot::Mutex;
 use tokio::{

@@ -349,7 +349,7 @@ pub(crate) fn redact_if<T>(is_redacted: bool, call: impl FnOnce() -> T) -> T {
 }
 
 pub(crate) fn panicked(what: &str, payload: &(dyn std::any::Any + Send)) -> Completion {
-    let what = format!("{what} panicked: {}", coracle_storage::panic_message(payload));
+    let what = format!("{what} panicked: {}", coracle_storage::internal::panic_message(payload));
     Completion::Failed { what, is_log: false, is_damage: false }
 }
 

@@ -9,7 +9,10 @@ use coracle_core::{Index, InstallSnapshot, NodeId, Term};
 use coracle_replica::{
     Completion, LogWorker, QueryWork, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work,
 };
-use coracle_storage::{MachineKind, internal::panics, panic_message};
+use coracle_storage::{
+    MachineKind,
+    internal::{panic_message, panics},
+};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{

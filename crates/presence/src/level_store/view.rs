@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{Change, Changes, LeaseId};
+use coracle_level::{Change, Changes, LeaseId};
 use tokio::time::Instant;
 
 use crate::{Event, Incarnation, Node};

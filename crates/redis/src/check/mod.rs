@@ -13,7 +13,7 @@ mod stream;
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, KeyRange, Level, Result, Revision, Snapshot,
     collections::ListPositions,
     internal::within,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, Expiry, KeyRange, Level, ReadAt, Result, Snapshot, Step, Transaction, internal::Backoff,
     store::KvExt,
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coracle_kv::collections::Score;
+use coracle_level::collections::Score;
 
 use super::{
     RowMap, Stored,

@@ -3,7 +3,7 @@
 use std::ops::{BitAnd, BitOr, BitXor, Range};
 
 use bytes::Bytes;
-use coracle_kv::Expiry;
+use coracle_level::Expiry;
 
 use super::{Arguments, Keys, Outcome, Spec, keys, strings::padded};
 use crate::{

@@ -1,7 +1,7 @@
 //! Pub/sub commands.
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Step,
     procedure::{Effects, Margin},
     store::{Call, WriteRequest},

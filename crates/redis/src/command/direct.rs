@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, Expiry, Revision, Step, StepResult, Transaction,
     procedure::CollectionHead,
     store::{Answer, Call, WriteRequest, WriteResponse},

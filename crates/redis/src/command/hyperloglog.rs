@@ -5,7 +5,7 @@
 //! sparse encoding has runs: `00xxxxxx` and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of a value.
 
 use bytes::Bytes;
-use coracle_kv::Expiry;
+use coracle_level::Expiry;
 
 use super::{Arguments, Keys, Outcome, Spec};
 use crate::{

@@ -4,7 +4,7 @@
 //! idempotent and check the current state themselves, so a spurious run is harmless.
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Expiry,
     internal::simulator::limit,
     procedure::{CollectionHead, Effect, elements_prefix, split_claim},

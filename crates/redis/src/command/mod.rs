@@ -26,7 +26,7 @@ mod table;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_kv::procedure::Margin;
+use coracle_level::procedure::Margin;
 use futures_util::future::BoxFuture;
 
 pub(crate) use self::{

@@ -1,7 +1,7 @@
 //! The commands that still work at the quota and the disk reserve: those that Redis allows above `maxmemory`.
 
 use bytes::Bytes;
-use coracle_kv::procedure::Margin;
+use coracle_level::procedure::Margin;
 
 use super::{Flags, Spec};
 

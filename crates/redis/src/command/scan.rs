@@ -4,7 +4,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_kv::{KeyRange, collections::Score, procedure::fingerprint};
+use coracle_level::{KeyRange, collections::Score, procedure::fingerprint};
 
 use super::{Arguments, Keys, Outcome, Services, Spec, keys::type_name, sets::ORDERED_LEN_MAX};
 use crate::{

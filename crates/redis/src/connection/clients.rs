@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::auth::{UserId, UserTable};
+use coracle_level::auth::{UserId, UserTable};
 use coracle_listener::Activity;
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use coracle_kv::Error;
+use coracle_level::Error;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, timeout},

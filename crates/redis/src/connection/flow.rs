@@ -3,7 +3,7 @@
 //! As in Redis, commands take effect in request order, even though many are in flight at once:
 //!
 //! - Direct writes are pipelined behind each other, and so are procedures. Each has its own log entry, but they share a
-//!   log write and sync. The [`OrderedWriter`](coracle_kv::store::OrderedWriter) retries them across elections,
+//!   log write and sync. The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections,
 //!   exactly once and in order.
 //! - A procedure waits for earlier direct requests. While it is in flight, later commands also run as procedures.
 //! - Consecutive direct reads are merged into one request, and consecutive queries share a read barrier.
@@ -30,7 +30,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, ReadAt, Step, StepResult, Transaction,
     store::{Answer, Call, KvPipeline, Pipeline, WriteRequest},
 };
@@ -489,8 +489,8 @@ fn values(answer: Answer, keys: usize) -> Result<Vec<Option<Bytes>>, Error> {
 mod tests {
     use std::{future::poll_fn, thread};
 
-    use coracle_kv::{Revision, store::WriteResponse};
     use coracle_level::MemoryKv;
+    use coracle_level::{Revision, store::WriteResponse};
 
     use super::*;
     use crate::Options;

@@ -8,7 +8,7 @@ use std::{
     time::SystemTime,
 };
 
-use coracle_kv::KeyRange;
+use coracle_level::KeyRange;
 
 use super::replication;
 use crate::{

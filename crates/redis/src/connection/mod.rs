@@ -32,7 +32,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use coracle_kv::Error;
+use coracle_level::Error;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     task::coop::{consume_budget, unconstrained},

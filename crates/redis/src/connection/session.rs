@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_kv::ReadAt;
+use coracle_level::ReadAt;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Connection, Transaction, calls::Muted};

@@ -3,7 +3,7 @@
 use std::{mem, ops::Bound};
 
 use bytes::Bytes;
-use coracle_kv::{Condition, Error, KeyRange, Level, ReadAt, store::KvExt};
+use coracle_level::{Condition, Error, KeyRange, Level, ReadAt, store::KvExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Connection, modes};

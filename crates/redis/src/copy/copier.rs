@@ -3,10 +3,10 @@
 use std::{collections::HashSet, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, Expiry, KeyRange, Level, Result, Revision, Step, Transaction,
-    api::unsupported::{FIRST_LAYOUT, PACKED_LAYOUT},
     collections::{ListPositions, RankingKeys, Score},
+    internal::unsupported::{FIRST_LAYOUT, PACKED_LAYOUT},
     procedure::{CollectionHead, GUARDS, SPACES},
 };
 

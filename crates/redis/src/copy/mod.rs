@@ -12,7 +12,7 @@ mod copier;
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     KeyRange,
     collections::{ListPositions, RankingKeys},
     procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, claim_row, elements_prefix, split_claim},

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use coracle_kv::{
+use coracle_level::{
     Error, ReadAt,
     procedure::StateReader,
     store::{Kv, KvExt, ReadRequest, ReadResponse, WriteRequest},
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::data::{self, Db};
 
 /// The longest TTL that every cluster format accepts as a duration. A longer one is sent as a deadline.
-pub(crate) const RELATIVE_TTL_MAX: Duration = coracle_kv::internal::LEASE_TTL_MAX;
+pub(crate) const RELATIVE_TTL_MAX: Duration = coracle_level::internal::LEASE_TTL_MAX;
 /// Drift between the two clocks, in milliseconds, above which their offset is measured again.
 const DRIFT_MILLIS_MAX: u64 = 500;
 /// Bounds on the resolution of log time, for a store in another process, whose cluster format is unknown.
@@ -163,7 +163,7 @@ fn correction(own: i64, agreed: AgreedStart) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_kv::{Expiry, KeyRange, Revision, procedure::KeyCount, store::ScanPage};
+    use coracle_level::{Expiry, KeyRange, Revision, procedure::KeyCount, store::ScanPage};
 
     use super::*;
     use crate::data::{Settings, source::Source};

@@ -7,7 +7,7 @@ use std::{collections::HashSet, rc::Rc};
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Expiry,
     procedure::{Effect, elements_prefix},
 };

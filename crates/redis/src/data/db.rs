@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, Expiry, KeyRange,
     auth::User,
     internal::within,
@@ -53,7 +53,7 @@ pub(crate) struct Settings<'a> {
     /// Maximum [cost](cpu), above which the procedure fails with a conflict and runs again on another thread.
     pub(crate) budget: usize,
     /// Reserves memory up to this total for the procedure. If that fails, so does the procedure.
-    pub(crate) reserve: &'a dyn Fn(usize) -> coracle_kv::Result<()>,
+    pub(crate) reserve: &'a dyn Fn(usize) -> coracle_level::Result<()>,
     /// Whether the writes commit as an ordinary transaction, which holds fewer than an executor's entry.
     pub(crate) is_portable: bool,
     /// Whether writes cannot be committed.
@@ -65,11 +65,11 @@ pub(crate) struct Settings<'a> {
     /// Whether keys can be scanned and counted. If not, the attempt ends with a conflict and [`Changes::has_scan`].
     pub(crate) may_scan: bool,
     /// Returns a log clock reading taken after the procedure was requested, if the procedure can commit a deadline.
-    pub(crate) read_clock: &'a dyn Fn() -> coracle_kv::Result<Option<ClockReading>>,
+    pub(crate) read_clock: &'a dyn Fn() -> coracle_level::Result<Option<ClockReading>>,
     /// Returns the number of bytes by which the data may probably still grow.
     pub(crate) room: &'a dyn Fn(Margin) -> u64,
     /// Returns the reply for a command that would empty database 0, if other APIs depend on its keys.
-    pub(crate) flush_refusal: &'a dyn Fn() -> coracle_kv::Result<Option<Reply>>,
+    pub(crate) flush_refusal: &'a dyn Fn() -> coracle_level::Result<Option<Reply>>,
 }
 
 impl<'a> Settings<'a> {
@@ -257,7 +257,7 @@ impl<'a> Db<'a> {
     }
 
     /// Reserves further memory until the procedure ends, and whatever it has kept or written so far.
-    pub(crate) fn hold(&mut self, bytes: usize) -> coracle_kv::Result<()> {
+    pub(crate) fn hold(&mut self, bytes: usize) -> coracle_level::Result<()> {
         self.held_bytes += bytes;
         (self.settings.reserve)(self.kept_bytes + self.written_bytes + self.held_bytes)
     }

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Expiry, KeyRange,
     internal::simulator::limit,
     procedure::{CollectionHead, Effect, Margin, PACKED, READ_BYTES_MAX, claim_row, elements_prefix, split_versioned},

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, KeyRange, procedure::Effect};
+use coracle_level::{Expiry, KeyRange, procedure::Effect};
 
 use super::{Collection, Db, Head, Kind, Result, Scan, db::ROW_BYTES, keys};
 

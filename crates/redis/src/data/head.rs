@@ -1,7 +1,7 @@
 //! The value under a collection's key.
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_kv::procedure::{CollectionHead, PACKED, fingerprint};
+use coracle_level::procedure::{CollectionHead, PACKED, fingerprint};
 use serde::{Deserialize, Serialize};
 
 use super::Packed;

@@ -10,8 +10,8 @@
 //! | Published message | `!redis!m`, number |
 
 use bytes::Bytes;
-pub(crate) use coracle_kv::procedure::RESERVED;
-use coracle_kv::procedure::SPACES;
+pub(crate) use coracle_level::procedure::RESERVED;
+use coracle_level::procedure::SPACES;
 
 use super::Kind;
 use crate::number;

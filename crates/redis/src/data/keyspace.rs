@@ -3,7 +3,7 @@
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, Expiry, KeyRange,
     internal::within,
     procedure::{CollectionHead, Effect, KeyCount, PACKED, elements_prefix},

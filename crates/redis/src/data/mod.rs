@@ -24,7 +24,7 @@ mod watch;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_kv::Error;
+use coracle_level::Error;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Expiry, KeyRange, Result, Revision,
     procedure::{Effect, KeyCount},
     store::ScanPage,

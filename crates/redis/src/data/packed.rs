@@ -7,7 +7,7 @@
 use std::{collections::HashMap, ops::Range};
 
 use bytes::{BufMut, Bytes};
-use coracle_kv::{collections::Score, internal::simulator::limit, procedure::Splice};
+use coracle_level::{collections::Score, internal::simulator::limit, procedure::Splice};
 
 use super::{
     Head, Kind,

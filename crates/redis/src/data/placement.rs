@@ -13,7 +13,7 @@ use std::ops::{Bound, Range};
 
 use bincode::config::{self, Configuration, Limit, LittleEndian, Varint};
 use bytes::Bytes;
-use coracle_kv::{KeyRange, procedure::elements_prefix};
+use coracle_level::{KeyRange, procedure::elements_prefix};
 use serde::{Deserialize, Serialize};
 
 use super::{Head, Kind, keys};

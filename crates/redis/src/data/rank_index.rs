@@ -15,7 +15,7 @@
 use std::{mem, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_kv::procedure::Margin;
+use coracle_level::procedure::Margin;
 
 use super::{
     Collection, Db, Failure, Kind, Result, Rows, list,

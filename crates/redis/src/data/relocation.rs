@@ -8,7 +8,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Expiry, KeyRange,
     auth::User,
     internal::simulator::limit,

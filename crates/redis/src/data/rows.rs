@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, KeyRange, procedure::Effect};
+use coracle_level::{Expiry, KeyRange, procedure::Effect};
 
 use super::{Db, Packed, Placement, Result, db::ROW_BYTES};
 
@@ -299,7 +299,7 @@ impl Scan {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
-    use coracle_kv::{Revision, procedure::KeyCount, store::ScanPage};
+    use coracle_level::{Revision, procedure::KeyCount, store::ScanPage};
 
     use super::*;
     use crate::data::{Clock, Settings, Source};
@@ -319,7 +319,7 @@ mod tests {
     }
 
     impl Source for Numbers {
-        fn page(&self, range: &KeyRange, _: bool, limit: usize) -> coracle_kv::Result<ScanPage> {
+        fn page(&self, range: &KeyRange, _: bool, limit: usize) -> coracle_level::Result<ScanPage> {
             let first = match &range.from {
                 Bound::Excluded(last) => u32::from_be_bytes(last[..].try_into().unwrap()) + 1,
                 _ => 0,
@@ -330,23 +330,23 @@ mod tests {
             Ok(ScanPage { entries, more: numbers.end < ROWS })
         }
 
-        fn get(&self, _: &Bytes) -> coracle_kv::Result<Option<(Bytes, Revision)>> {
+        fn get(&self, _: &Bytes) -> coracle_level::Result<Option<(Bytes, Revision)>> {
             Ok(None)
         }
 
-        fn expiry(&self, _: &Bytes) -> coracle_kv::Result<Option<Expiry>> {
+        fn expiry(&self, _: &Bytes) -> coracle_level::Result<Option<Expiry>> {
             Ok(None)
         }
 
-        fn lease_deadline(&self, _: &Bytes) -> coracle_kv::Result<Option<Duration>> {
+        fn lease_deadline(&self, _: &Bytes) -> coracle_level::Result<Option<Duration>> {
             Ok(None)
         }
 
-        fn key_count(&self, _: u32) -> coracle_kv::Result<Option<KeyCount>> {
+        fn key_count(&self, _: u32) -> coracle_level::Result<Option<KeyCount>> {
             Ok(None)
         }
 
-        fn times(&self) -> coracle_kv::Result<(Duration, Duration)> {
+        fn times(&self) -> coracle_level::Result<(Duration, Duration)> {
             Ok(Default::default())
         }
     }

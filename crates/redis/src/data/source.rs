@@ -3,7 +3,7 @@
 use std::{slice, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, Expiry, KeyRange, ReadAt, Result, Revision,
     procedure::{KeyCount, StateReader},
     store::{Kv, KvExt, ReadRequest, ReadResponse, ScanPage, ScanSpec},

@@ -1,6 +1,6 @@
 //! Watches that do not wait while a large flush is reclaimed.
 
-use coracle_kv::{
+use coracle_level::{
     Level, Result, Revision,
     store::{ChangeStream, WatchSpec},
 };

@@ -101,11 +101,9 @@ pub trait Topology: Send + Sync {
     }
 
     /// Delivers a note to the leader's [`notes`](Self::notes), outside the log. It may be lost, but must not take long.
-    #[doc(hidden)]
     async fn tell_leader(&self, _note: Bytes) {}
 
     /// Returns the notes from other members, or `None` if the topology does not carry them.
-    #[doc(hidden)]
     fn notes(&self) -> Option<tokio::sync::broadcast::Receiver<Bytes>> {
         None
     }

@@ -1,6 +1,6 @@
 //! The server simulator's probes in this crate.
 
-coracle_kv::internal::simulator::declare_probes! {
+coracle_level::internal::simulator::declare_probes! {
     /// A procedure has read a key or a collection's head, and entries are applied before its next read.
     ROW_READ: Gap;
     /// A procedure finds rows that contradict each other, and must run again.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::auth::UserId;
+use coracle_level::auth::UserId;
 use coracle_listener::Account;
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use coracle_kv::auth::UserId;
+use coracle_level::auth::UserId;
 
 /// A job that costs this much is slow.
 const SLOW_TIME: Duration = Duration::from_millis(10);

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_kv::{Error, ReadAt};
+use coracle_level::{Error, ReadAt};
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::oneshot,

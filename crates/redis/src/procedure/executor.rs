@@ -32,7 +32,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, Result, Revision,
     procedure::{Effect, Effects, Expected, PACKED},
     store::{Call, KvPipeline, WriteRequest, WriteResponse},

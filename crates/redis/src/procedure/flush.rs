@@ -4,7 +4,7 @@
 
 use std::{cell::Cell, sync::Arc, time::Duration};
 
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, KeyRange, LeaseId, Level, ReadAt, Result, Step, Transaction,
     handle::LeaseStatus,
     history::{Operand, Relation},
@@ -59,7 +59,7 @@ pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<
     for conditions in attempts {
         let is_conditional = !conditions.is_empty();
         let clear = WriteRequest::Transaction(Transaction { conditions, then: then.clone(), otherwise: Vec::new() });
-        match Box::pin(caller.writer.update(clear)).await.and_then(coracle_kv::Outcome::try_from) {
+        match Box::pin(caller.writer.update(clear)).await.and_then(coracle_level::Outcome::try_from) {
             Ok(outcome) => {
                 return Ok(Some(invocation.outcome(&if outcome.held { Reply::OK } else { shared_with(HAS_LEASES) })));
             }

@@ -1,7 +1,7 @@
 //! A procedure as its client has requested it, and its execution on a [`Db`].
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, KeyRange, Revision,
     auth::{User, UserRole},
     internal::within,

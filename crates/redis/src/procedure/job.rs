@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Result, auth::UserId, procedure::Expected};
+use coracle_level::{Error, Result, auth::UserId, procedure::Expected};
 use coracle_listener::{Account, Reservation, SMALL_BYTES};
 
 use super::{

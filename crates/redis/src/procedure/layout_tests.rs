@@ -5,13 +5,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::MemoryKv;
+use coracle_level::{
     Error, Expiry, Level, Revision, Transaction,
     procedure::{CLAIMS, ELEMENTS, Effect, Effects},
-    store::KvExt,
-    store::{WriteRequest, WriteResponse},
+    store::{KvExt, WriteRequest, WriteResponse},
 };
-use coracle_level::MemoryKv;
 use coracle_test_scope::quick_or_full;
 use fastrand::Rng;
 
@@ -303,7 +302,7 @@ async fn repeated_changes_to_a_packed_hash_hold_few_copies_of_it() {
     store.run(&[format!("HSET a f {}", "v".repeat(4000))]).await;
     let state = store.db.kv().replica().unwrap().state();
     let source = LocalSource { state: &*state, at: None, remote: None };
-    let reserve = &|total| coracle_kv::internal::within("memory", 1 << 20, total);
+    let reserve = &|total| coracle_level::internal::within("memory", 1 << 20, total);
     let settings = Settings { has_third_layout: true, reserve, ..Settings::new(&source, &store.services.clock) };
     let script = "for i = 1, 500 do redis.call('HINCRBY', 'a', 'n', 1) redis.call('EXPIRE', 'a', 99) end";
     for requests in [vec![words("HINCRBY a n 1"); 500], vec![["EVAL", script, "0"].map(Bytes::from).into()]] {

@@ -15,7 +15,7 @@ use std::{
     thread::Thread,
 };
 
-use coracle_kv::{
+use coracle_level::{
     Result,
     store::{Call, Pipeline, WriteResponse},
 };

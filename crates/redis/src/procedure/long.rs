@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Result, internal::simulator::limit, procedure::Effect};
+use coracle_level::{Error, Result, internal::simulator::limit, procedure::Effect};
 use coracle_listener::cpu;
 
 use super::{

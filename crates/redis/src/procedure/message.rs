@@ -2,7 +2,7 @@
 
 use bincode::config::{self, Configuration, Limit, LittleEndian, Varint};
 use bytes::Bytes;
-use coracle_kv::{Error, store::IdempotencyKey};
+use coracle_level::{Error, store::IdempotencyKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Maximum decoded size. The largest reply fits.

@@ -32,7 +32,7 @@ mod waiting;
 
 use std::{collections::VecDeque, sync::Arc};
 
-use coracle_kv::{
+use coracle_level::{
     Error, HandleOptions, Level, ReadAt,
     handle::Sessions,
     internal::retry,
@@ -161,7 +161,7 @@ impl Caller {
         self.state().is_some_and(|state| state.has_third_layout())
     }
 
-    /// Returns whether the client may write an internal row as [`Effects`](coracle_kv::procedure::Effects), which can
+    /// Returns whether the client may write an internal row as [`Effects`](coracle_level::procedure::Effects), which can
     /// exceed the quota. The store checks no roles for such a row then.
     pub(crate) fn may_use_margin(&self, row: &[u8]) -> bool {
         self.state().is_some_and(|state| state.has_margin()) && self.access.may_write(row)

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, Expiry, Result,
     auth::UserId,
     internal::simulator::limit,

@@ -6,12 +6,11 @@
 use std::{cell::LazyCell, future::poll_fn, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Condition, Error, KeyRange, Level, ReadAt, Result, Revision, Step, Transaction,
     internal::Backoff,
     procedure::Effect,
-    store::KvExt,
-    store::{WriteRequest, WriteResponse},
+    store::{KvExt, WriteRequest, WriteResponse},
 };
 use tokio::time::{Instant, sleep};
 
@@ -87,7 +86,7 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>) -> Result<O
     if !changes.writes.is_empty() {
         let transaction = transaction(changes, watched.clone(), revision);
         let committed =
-            coracle_kv::Outcome::try_from(caller.writer.update(WriteRequest::Transaction(transaction)).await?)?;
+            coracle_level::Outcome::try_from(caller.writer.update(WriteRequest::Transaction(transaction)).await?)?;
         if committed.held {
             if matches!(outcome, Outcome::Replies { has_messages: true, .. }) {
                 caller.procedures.services.hub.record(committed.revision);

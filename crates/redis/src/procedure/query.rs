@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use coracle_kv::{
+use coracle_level::{
     Error, ReadAt, Result, Revision,
     procedure::{Expected, StateReader, fingerprint},
 };

@@ -1,4 +1,4 @@
-//! Sends each procedure to an executor, beneath the [`OrderedWriter`](coracle_kv::store::OrderedWriter) that retries
+//! Sends each procedure to an executor, beneath the [`OrderedWriter`](coracle_level::store::OrderedWriter) that retries
 //! it.
 //!
 //! A follower forwards its procedures through the log, so that one executor runs them all. Until the leader confirms
@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, HandleOptions, Result,
     auth::UserId,
     internal::retry,

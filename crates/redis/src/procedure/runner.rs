@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use coracle_kv::{
+use coracle_level::{
     Error, Level, ReadAt, Result, Revision,
     procedure::{LocalReplica, Margin, StateReader, is_client_key},
     store::{Kv, KvExt},

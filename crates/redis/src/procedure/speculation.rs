@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_kv::{Revision, internal::simulator::limit, procedure::Effect};
+use coracle_level::{Revision, internal::simulator::limit, procedure::Effect};
 
 use super::outbox;
 use crate::{data::Overlay, internal::probes};

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, sync::Arc};
 
-use coracle_kv::{
+use coracle_level::{
     Error, Level, Result, Revision, Snapshot,
     procedure::{LocalReplica, StateReader},
 };

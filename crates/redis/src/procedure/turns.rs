@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::procedure::Effect;
+use coracle_level::procedure::Effect;
 
 use super::waiting::{Waiting, Wake};
 use crate::data::{Block, Head, Kind};

@@ -13,7 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Key, Level, ReadAt, store::KvExt, store::WatchSpec};
+use coracle_level::{
+    Error, Key, Level, ReadAt,
+    store::{KvExt, WatchSpec},
+};
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::{

@@ -6,10 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Change, Changes, Error, KeyRange, Level, ReadAt, Revision,
-    store::KvExt,
-    store::{ChangeStream, WatchSpec},
+    store::{ChangeStream, KvExt, WatchSpec},
 };
 use futures_util::StreamExt;
 use parking_lot::MutexGuard;
@@ -286,8 +285,8 @@ async fn send_events(hub: &Hub, changes: &[Change], setting: &mut Option<Classes
 mod tests {
     use std::future::poll_fn;
 
-    use coracle_kv::store::{self, Answer, Call, Kv};
     use coracle_level::MemoryKv;
+    use coracle_level::store::{self, Answer, Call, Kv};
     use futures_util::{FutureExt, stream};
     use parking_lot::Mutex;
     use tokio::sync::oneshot;

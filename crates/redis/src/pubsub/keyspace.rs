@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Change,
     procedure::{ELEMENTS, GUARDS, is_client_key},
 };

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, KeyRange};
+use coracle_level::{Error, KeyRange};
 use futures_util::task::AtomicWaker;
 use tokio::{runtime::Handle, sync::mpsc};
 

@@ -17,7 +17,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Change, Error, KeyRange, ReadAt, Revision, Watch, internal::Backoff, store::KvExt, store::ScanSpec};
+use coracle_level::{
+    Change, Error, KeyRange, ReadAt, Revision, Watch,
+    internal::Backoff,
+    store::{KvExt, ScanSpec},
+};
 use futures_util::Stream;
 use parking_lot::Mutex;
 use tokio::{

@@ -26,11 +26,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{
+use coracle_level::{
     Error, Expiry, Level, Revision,
     procedure::{Effect, Effects, Margin, StateReader},
-    store::KvExt,
-    store::{WriteRequest, WriteResponse},
+    store::{KvExt, WriteRequest, WriteResponse},
 };
 use parking_lot::Mutex;
 use tokio::{

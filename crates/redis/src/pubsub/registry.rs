@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_kv::{Error, Lease, Step, Transaction};
+use coracle_level::{Error, Lease, Step, Transaction};
 use tokio::time::{sleep, timeout};
 
 use super::{CHANNEL_BYTES_MAX, Hub, Topic, rows};

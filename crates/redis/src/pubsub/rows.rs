@@ -14,8 +14,8 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-pub(crate) use coracle_kv::procedure::EVENTS;
-use coracle_kv::{Expiry, procedure::Effect};
+pub(crate) use coracle_level::procedure::EVENTS;
+use coracle_level::{Expiry, procedure::Effect};
 
 use super::Topic;
 use crate::data::{

@@ -72,7 +72,7 @@ impl Budget {
         if is_trial {
             let limit = TRIAL.to_owned();
             let max = max as u64;
-            return self.abort(coracle_kv::Error::LimitExceeded { limit, max, got: max + 1 }.into());
+            return self.abort(coracle_level::Error::LimitExceeded { limit, max, got: max + 1 }.into());
         }
         self.refuse(format!("script uses too much memory: maximum {max} bytes"))
     }

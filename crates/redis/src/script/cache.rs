@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use coracle_kv::auth::{User, UserRole};
+use coracle_level::auth::{User, UserRole};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use coracle_level::{
     Error, MemoryKv, ReadAt, Result,
     auth::User,
+    machine::wire::{Op, Txn},
     store::{self, Answer, Call, ChangeStream, Kv, KvExt, WatchSpec},
-    wire::{Op, Txn},
 };
 use coracle_redis::{Credentials, Gate, Login, Options, Rights, Status, Stream, reject, serve};
 use tokio::{

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 use bytes::Bytes;
 use coracle_level::{
     KeyRange, Level, MemoryKv,
+    machine::wire::{Op, Txn},
     store::{Kv, KvExt},
-    wire::{Op, Txn},
 };
 
 use crate::common::{Client, start};

@@ -8,7 +8,7 @@ use std::{
 
 use coracle::level::history::LEASE_EXISTS;
 use coracle_etcd::{
-    Client,
+    internal::Client,
     pb::{self, watch_request::RequestUnion},
 };
 use futures_util::{FutureExt, StreamExt, stream};

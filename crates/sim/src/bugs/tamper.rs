@@ -11,8 +11,8 @@ use bytes::Bytes;
 use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, LogTime, Message, SideMessage};
 use coracle_level::{
     Changes, Condition, Expiry, Step, Value,
+    machine::wire::{Query, QueryReply, decode_answer, decode_update, encode_query, encode_update},
     store::{ChangeStream, WriteRequest},
-    wire::{Query, QueryReply, decode_answer, decode_update, encode_query, encode_update},
 };
 use coracle_storage::{
     Intercepted, Interceptor, KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange, StateMachine,

@@ -5,10 +5,12 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index};
 use coracle_level::{
-    internal::ComparisonFeed,
-    machine::{ChangeFeed, LevelMachine, LevelOptions},
+    machine::{
+        ChangeFeed, LevelMachine, LevelOptions,
+        internal::ComparisonFeed,
+        wire::{Query, decode_answer, encode_query},
+    },
     store::{ScanSpec, WriteRequest},
-    wire::{Query, decode_answer, encode_query},
 };
 use coracle_replica::Reply;
 use coracle_storage::{Intercepted, Interceptor, KvStore, Queried, Result, SnapshotReader, StateMachine};

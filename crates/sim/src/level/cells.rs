@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use coracle_core::Rng;
-use coracle_level::wire::{Command, Op, Txn};
+use coracle_level::machine::wire::{Command, Op, Txn};
 
 use crate::linearizability::StoreOp;
 

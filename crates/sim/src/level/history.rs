@@ -6,8 +6,8 @@ use coracle_core::Rng;
 use coracle_level::{
     Condition, Error, KeyRange, LeaseId, Revision, Step, Transaction,
     history::{EventPage, EventQuery, HistoryCommand, Operand, Position, RangePage, RangeQuery, Relation, SortBy},
+    machine::wire::{decode_found, encode_lookup},
     store::{ReadRequest, WriteRequest},
-    wire::{decode_found, encode_lookup},
 };
 use coracle_storage::StateMachine;
 

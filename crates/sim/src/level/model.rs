@@ -17,12 +17,14 @@ use coracle_level::{
     Value, Versioned,
     handle::Committed,
     history::LEASE_EXISTS,
-    machine::LevelMachine,
-    store::{IdempotencyKey, ScanPage, ScanSpec, SessionId, WriteRequest, WriteResponse},
-    wire::{
-        Command, CommandReply, Op, Query, QueryReply, Txn, decode_command, decode_query, decode_reply, decode_update,
-        decode_updated,
+    machine::{
+        LevelMachine,
+        wire::{
+            Command, CommandReply, Op, Query, QueryReply, Txn, decode_command, decode_query, decode_reply,
+            decode_update, decode_updated,
+        },
     },
+    store::{IdempotencyKey, ScanPage, ScanSpec, SessionId, WriteRequest, WriteResponse},
 };
 
 use self::history::without_estimates;

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Index, NodeId, Rng, Time};
 use coracle_level::{
-    internal::ComparisonFeed,
+    machine::internal::ComparisonFeed,
     store::{IdempotencyKey, SessionId, SessionLimits},
 };
 use coracle_replica::{Consistency, Reply};

@@ -8,8 +8,10 @@ use bytes::Bytes;
 use coracle_core::Rng;
 use coracle_level::{
     Revision,
-    internal::{Comparer, ComparerOptions, ComparisonFeed},
-    machine::{Comparison, Standing, Verdict},
+    machine::{
+        Comparison, Standing, Verdict,
+        internal::{Comparer, ComparerOptions, ComparisonFeed},
+    },
 };
 use coracle_replica::{Input, RequestId};
 use coracle_storage::KvOp;

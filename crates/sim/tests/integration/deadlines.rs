@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use coracle_core::Rng;
 use coracle_level::{
-    machine::{LevelMachine, LevelOptions},
+    machine::{LevelMachine, LevelOptions, wire::encode_update},
     store::WriteRequest,
-    wire::encode_update,
 };
 use coracle_sim::{Bug, Failure, Invariant, Options, Report, SimpleWorkload, run_with};
 use coracle_test_scope::{require, runs_long_tests};

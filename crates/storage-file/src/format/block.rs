@@ -124,7 +124,7 @@ fn data_checksum(salt: u64, sequence: u64, number: usize, sector: &[u8]) -> u32 
     head[..8].copy_from_slice(&salt.to_le_bytes());
     head[8..16].copy_from_slice(&sequence.to_le_bytes());
     head[16..].copy_from_slice(&(number as u64).to_le_bytes());
-    coracle_storage::crc32(&head, sector)
+    coracle_storage::internal::crc32(&head, sector)
 }
 
 /// A header sector's position within its block.
@@ -185,7 +185,7 @@ impl Frame {
 }
 
 fn frame_checksum(salt: u64, sector: &[u8]) -> u32 {
-    coracle_storage::crc32(&salt.to_le_bytes(), &sector[4..])
+    coracle_storage::internal::crc32(&salt.to_le_bytes(), &sector[4..])
 }
 
 /// A block that was found in a segment, and the state of its sectors.

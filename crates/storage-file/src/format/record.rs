@@ -357,7 +357,7 @@ pub(crate) fn entry_checksum(group: GroupId, index: Index, term: Term, kind: u8,
     head[16..24].copy_from_slice(&term.0.to_le_bytes());
     head[24] = kind;
     head[25..].copy_from_slice(&(data.len() as u32).to_le_bytes());
-    coracle_storage::crc32(&head, data)
+    coracle_storage::internal::crc32(&head, data)
 }
 
 /// Appends a run's entries to a block's data, each as `checksum u32, kind u8, length u32, data`.

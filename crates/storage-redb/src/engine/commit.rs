@@ -13,7 +13,10 @@ use std::{
 };
 
 use coracle_core::Index;
-use coracle_storage::{Result, crc32, internal::simulator::limit};
+use coracle_storage::{
+    Result,
+    internal::{crc32, simulator::limit},
+};
 
 use super::{
     Shared,

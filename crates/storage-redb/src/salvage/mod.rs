@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange, StorageError, crc32, files};
+use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange, StorageError, files, internal::crc32};
 
 use self::pages::{Link, Node, Pages, Tree};
 use crate::{

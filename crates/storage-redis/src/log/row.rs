@@ -43,7 +43,7 @@ pub(super) fn decode(group: GroupId, index: Index, row: &Bytes) -> Option<(Term,
 }
 
 pub(super) fn checksum(group: GroupId, body: &[u8]) -> u32 {
-    coracle_storage::crc32(&group.0.to_le_bytes(), body)
+    coracle_storage::internal::crc32(&group.0.to_le_bytes(), body)
 }
 
 #[cfg(test)]

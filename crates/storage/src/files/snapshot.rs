@@ -211,7 +211,6 @@ fn set_aside(store: &Directory, path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the file is missing, damaged or unreadable.
-#[doc(hidden)]
 pub fn read_snapshot_meta(path: &Path) -> Result<SnapshotMeta> {
     decode_meta(path, files::read(path)?)
 }

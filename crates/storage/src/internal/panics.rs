@@ -82,7 +82,7 @@ mod tests {
     fn redacted_panic_loses_its_message() {
         let value = "secret".to_owned();
         let payload = panic::catch_unwind(|| redact(|| assert!(value.is_empty(), "{value}"))).unwrap_err();
-        assert_eq!(crate::panic_message(&*payload), WITHHELD);
+        assert_eq!(crate::internal::panic_message(&*payload), WITHHELD);
         assert!(!IS_CATCHING.get());
     }
 

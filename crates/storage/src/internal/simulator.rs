@@ -110,7 +110,6 @@ pub fn limit<T>(usual: T, small: T) -> T {
 }
 
 /// Declares a crate's probes as constants, each written as `NAME: Kind;`, and lists them in `ALL`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! declare_probes {
     ($($(#[$attribute:meta])* $name:ident: $kind:ident;)*) => {

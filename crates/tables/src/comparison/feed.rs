@@ -172,7 +172,6 @@ impl ComparisonFeed {
     }
 
     /// Allocates a state copy ID, or returns `None` if no node is attached.
-    #[doc(hidden)]
     pub fn new_copy_id(&self) -> Option<u64> {
         let mut state = self.state();
         let (_, next) = state.attached.as_mut()?;
@@ -180,20 +179,18 @@ impl ComparisonFeed {
         Some(*next)
     }
 
-    #[doc(hidden)]
+    /// Returns the damage that hashing has found since the last call.
     pub fn take_damage(&self) -> Option<StorageError> {
         self.state().damage.take()
     }
 
     /// Publishes the table after an entry that has left the open round in place.
-    #[doc(hidden)]
     pub fn update(&self, table: &Rounds) {
         self.state().table = table.clone();
         self.0.changed.send_replace(());
     }
 
     /// Publishes the table after a round has started or ended. `job` hashes the copy with the given ID.
-    #[doc(hidden)]
     pub fn switch_round(&self, table: &Rounds, job: Option<(u64, Hashing)>) {
         let mut hashing = self.0.hashing.lock();
         let mut state = self.state();
@@ -214,13 +211,11 @@ impl ComparisonFeed {
     }
 
     /// Returns why this replica cannot receive the snapshot that it needs, if space is the reason.
-    #[doc(hidden)]
     pub fn shortage(&self) -> Option<super::Shortage> {
         self.state().shortage
     }
 
     /// Records or ends a shortage. A grant ends with it.
-    #[doc(hidden)]
     pub fn set_shortage(&self, shortage: Option<super::Shortage>) {
         let mut state = self.state();
         state.is_granted &= shortage.is_some();
@@ -230,7 +225,6 @@ impl ComparisonFeed {
     }
 
     /// Returns whether this replica has been allowed to give up its state since the last call.
-    #[doc(hidden)]
     pub fn take_grant(&self) -> bool {
         std::mem::take(&mut self.state().is_granted)
     }

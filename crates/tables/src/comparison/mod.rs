@@ -8,7 +8,6 @@ mod alarm_only;
 mod comparer;
 mod feed;
 mod order;
-#[doc(hidden)]
 mod protocol;
 mod room;
 
@@ -16,7 +15,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
 pub use self::{
     alarm_only::AlarmOnlyComparisons,
     comparer::{Comparer, ComparerOptions},
@@ -184,7 +182,7 @@ impl Standing {
 }
 
 impl StateHash {
-    #[doc(hidden)]
+    /// Creates a hash. Only hashes of the same `version` are comparable.
     pub fn new(version: u32, digest: u128) -> StateHash {
         StateHash { version, digest }
     }

@@ -18,9 +18,11 @@ const ENVELOPE: u8 = 6;
 pub const REBUILDS_MAX: u8 = 3;
 /// Time after its verdict for which a round allows giving up a state, in milliseconds.
 const GRANT_MILLIS: u64 = 60_000;
-/// The replies to a [`Message::Claim`].
+/// The reply to a [`Message::Claim`] that must not go ahead.
 pub const CLAIM_REFUSED: u64 = 0;
+/// The reply to a claim whose round has no verdict yet.
 pub const CLAIM_PENDING: u64 = 1;
+/// The reply to a claim that may go ahead.
 pub const CLAIM_GRANTED: u64 = 2;
 /// Maximum number of reports in a round, far above the size of any cluster.
 const REPORTS_MAX: usize = 4096;
@@ -28,35 +30,57 @@ const REPORTS_MAX: usize = 4096;
 /// A replica comparison command. A round is identified by its `Start` entry's index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
+    /// Opens a round.
     Start(Trigger),
+    /// Submits a replica's hash.
     Report {
+        /// The round's index.
         round: u64,
+        /// The reporting node.
         node: u64,
+        /// Its result.
         report: Report,
     },
+    /// Closes a round with a verdict.
     Finish {
+        /// The round's index.
         round: u64,
+        /// The leader that proposes this command.
         leader: u64,
+        /// The members whose reports count.
         members: Vec<Member>,
     },
     /// Asks whether a round has allowed `node` to give up its state (C35). Needs cluster format 15.
     Claim {
+        /// The round's index.
         round: u64,
+        /// The node that lacks room.
         node: u64,
     },
 }
 
+/// The reason for a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trigger {
     /// Starts a round only if none is open and the last one was `after`.
-    Periodic { after: u64 },
+    Periodic {
+        /// The last round's index.
+        after: u64,
+    },
     /// Joins an operator's open round, and replaces a periodic one, which hashes slowly.
-    Operator { trusts_majority: bool },
+    Operator {
+        /// Whether a replica that disagrees with the majority is rebuilt even without confirmation.
+        trusts_majority: bool,
+    },
     /// Verifies the other replicas, so that `node` may give up its state. Replaces only a periodic round, and needs
     /// cluster format 15.
-    Room { node: u64 },
+    Room {
+        /// The node that lacks room.
+        node: u64,
+    },
 }
 
+/// A replica's result in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// `None` if the replica no longer has the round's state.
@@ -84,7 +108,9 @@ pub(super) enum Policy {
 /// The protocol's replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rounds {
+    /// The round that is waiting for reports.
     pub open: Option<Round>,
+    /// The latest verdict.
     pub last: Option<Comparison>,
     /// Log time at the last verdict, in milliseconds.
     pub(super) finished_at: u64,
@@ -98,8 +124,10 @@ pub struct Rounds {
     pub(super) rebuilding: Option<u64>,
 }
 
+/// An open round.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
+    /// The index at which the replicas hash their states.
     pub index: u64,
     pub(super) trigger: Trigger,
     pub(super) reports: BTreeMap<u64, Report>,
@@ -120,21 +148,25 @@ pub fn encode_reply(round: u64) -> Bytes {
     encoding::encode(1, &(0_u32, 0_u32, round, 0_u64), 25)
 }
 
+/// Returns whether a command is a [`Message`].
 pub fn is_comparison(command: &[u8]) -> bool {
     command.first() == Some(&ENVELOPE)
 }
 
 impl Message {
+    /// Encodes the command.
     pub fn encode(&self) -> Bytes {
         encoding::encode(ENVELOPE, self, 64)
     }
 
+    /// Decodes a command, or describes why it is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Message, String> {
         encoding::decode(ENVELOPE, "comparison command", bytes)
     }
 }
 
 impl Member {
+    /// Returns the members of a configuration.
     pub fn all(membership: &Membership) -> Vec<Member> {
         let member = |id: NodeId| Member {
             id: id.0,
@@ -146,10 +178,12 @@ impl Member {
 }
 
 impl Rounds {
+    /// Encodes the table behind a version byte.
     pub fn encode(&self, version: u8) -> Bytes {
         encoding::encode(version, self, 512)
     }
 
+    /// Decodes a table with this version byte, or describes why it is invalid.
     pub fn decode(version: u8, bytes: &[u8]) -> Result<Rounds, String> {
         let table: Rounds = encoding::decode(version, "comparison table", bytes)?;
         if table.encode(version) != bytes {

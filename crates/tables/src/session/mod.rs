@@ -1,12 +1,9 @@
 //! Client sessions, which make a retried write take effect once.
 
 mod expiry;
-#[doc(hidden)]
 pub mod owners;
-#[doc(hidden)]
 pub mod replies;
 mod standalone;
-#[doc(hidden)]
 mod table;
 
 use std::fmt;
@@ -14,7 +11,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::expiry::ReplyExpiry;
-#[doc(hidden)]
 pub use self::{
     standalone::SessionTable,
     table::{Admission, Rejection, Sessions},

@@ -69,7 +69,6 @@ impl<A: Adapter> Endpoint<A> {
 }
 
 /// Implements [`Transport`] for a type with an [`Endpoint`] in its field `endpoint`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! forward_to_endpoint {
     ($transport:ty $(where $parameter:ident: $bound:path)?) => { const _: () = {

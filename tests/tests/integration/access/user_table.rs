@@ -4,8 +4,8 @@ use std::fs;
 
 use coracle::level::{
     ReadAt,
+    machine::wire::{Op, Txn},
     store::KvExt,
-    wire::{Op, Txn},
 };
 use coracle_tests::{
     cluster::Cluster,

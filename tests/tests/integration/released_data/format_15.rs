@@ -1,11 +1,9 @@
 //! The data that version 0.1.3 adds to its fixtures: packed and renamed collections, removed ranges and hidden ranges.
 
-use coracle::{
-    level::store::KvExt,
-    level::{
-        Level, Prefix,
-        wire::{Op, Txn},
-    },
+use coracle::level::{
+    Level, Prefix,
+    machine::wire::{Op, Txn},
+    store::KvExt,
 };
 
 use super::{Single, command, format_9::flatten};

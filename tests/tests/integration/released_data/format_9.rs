@@ -2,15 +2,12 @@
 
 use std::{fs, time::Duration};
 
-use coracle::{
-    level::store::KvExt,
-    level::{
-        Error, Level, Prefix, Revision,
-        history::{EventQuery, HistoryCommand, Position, RangeQuery, Retention},
-        procedure::CollectionHead,
-        store::{WriteRequest, WriteResponse},
-        wire::{Op, Txn},
-    },
+use coracle::level::{
+    Error, Level, Prefix, Revision,
+    history::{EventQuery, HistoryCommand, Position, RangeQuery, Retention},
+    machine::wire::{Op, Txn},
+    procedure::CollectionHead,
+    store::{KvExt, WriteRequest, WriteResponse},
 };
 use coracle_tests::{cli::coracle, wait::eventually};
 

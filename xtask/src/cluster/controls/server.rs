@@ -22,11 +22,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 const SECRET_BYTES: usize = 16;
 
 /// Folders with the files of the page: those of the nodes, and those of the controls.
-const PAGES: [&str; 3] = [
-    "crates/service-base/src/dashboard/page",
-    "crates/service-base/src/dashboard/page/vendor",
-    "xtask/src/cluster/page",
-];
+const PAGES: [&str; 3] =
+    ["crates/service/src/dashboard/page", "crates/service/src/dashboard/page/vendor", "xtask/src/cluster/page"];
 /// Adds the controls to the page of the nodes.
 const CONTROLS: &str =
     "<link rel=\"stylesheet\" href=\"control.css\">\n<script type=\"module\" src=\"control.js\"></script>\n</head>";

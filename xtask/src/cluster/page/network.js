@@ -1,8 +1,8 @@
 // Animates the Raft messages that the nodes report. An election takes milliseconds, so it is replayed in slow motion.
 
 /**
- * @import { Cluster } from "../../../../crates/service-base/src/dashboard/page/health.js"
- * @typedef {typeof import("../../../../crates/service-base/src/dashboard/page/dom.js")} Dom
+ * @import { Cluster } from "../../../../crates/service/src/dashboard/page/health.js"
+ * @typedef {typeof import("../../../../crates/service/src/dashboard/page/dom.js")} Dom
  * @typedef {{ at: number, from: string, to: string, kind: string, term: number, is_rejection: boolean, isLost?: boolean }} Message
  * @typedef {{ winner: string, term: number, messages: Message[] }} Election
  */

@@ -23,8 +23,8 @@ use coracle_client::{
 use coracle_level::{
     Error, ReadAt, Revision, Value, Versioned,
     handle::Committed,
+    machine::wire::Op,
     store::{Answer, Call, ReadResponse},
-    wire::Op,
 };
 use prost::Message;
 use tokio::runtime::{Builder, Runtime};

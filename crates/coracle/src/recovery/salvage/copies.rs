@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_core::Index;
-use coracle_level::{internal::PartialState, machine::BackupCopy};
+use coracle_level::machine::{BackupCopy, internal::PartialState};
 use coracle_storage::{KvOp, KvStore, ScanRange, StorageError, files};
 use coracle_storage_redb::salvage::{IntactRows, LostValue, StoredCommit};
 

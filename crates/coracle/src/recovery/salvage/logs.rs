@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use coracle_core::{Index, LogRead, Membership, NodeId, Term};
-use coracle_level::internal::PartialState;
+use coracle_level::machine::internal::PartialState;
 use coracle_storage::{LogStore, RecoveredLog, StorageError};
 
 use crate::recovery::{GROUP, PIECE_BYTES, replay::readable_end};

@@ -14,7 +14,7 @@ use std::{
 };
 
 use coracle_core::{ClusterFormat, ClusterId, Index, NodeId};
-use coracle_level::internal::{Losses, PartialState};
+use coracle_level::machine::internal::{Losses, PartialState};
 use coracle_node::recorded_machine;
 use coracle_storage::{
     MachineKind, StorageError,

@@ -85,7 +85,7 @@ async fn c26_replies_expire_only_once_the_format_allows_it() {
     let last_index = cluster.node(0).read_barrier().await.unwrap();
     sleep(HOUR).await;
     assert_eq!(cluster.node(0).group().raft_status().last_index, last_index);
-    let early = coracle::level::internal::ReplyExpiry(last_index).encode();
+    let early = coracle::level::machine::internal::ReplyExpiry(last_index).encode();
     let reply = propose_unchecked(cluster.node(0).group(), early).await.unwrap().data;
     assert_eq!(Response::decode(&reply), Some(Response::Undecodable));
     assert!(backup_bytes(&cluster.node(0)).await > LARGE);

@@ -12,7 +12,7 @@ use coracle::{
     Detail, NodeEvent, Observation, RequestError,
     level::machine::{Standing, Verdict},
     prelude::*,
-    storage::panic_message,
+    storage::internal::panic_message,
     testing::{TestCluster, replay_fixture},
     typed::{CustomSnapshot, Index, SnapshotError},
 };

@@ -4,7 +4,7 @@ mod grid;
 mod search;
 
 use bytes::Bytes;
-use coracle_kv::collections::Score;
+use coracle_level::collections::Score;
 
 use self::grid::Point;
 use super::{

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_kv::collections::Score;
+use coracle_level::collections::Score;
 
 use super::{
     POINT_COST, distance_reply,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, KeyRange};
+use coracle_level::{Expiry, KeyRange};
 
 use super::{first_keys, flush::check_unshared, in_database};
 use crate::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_kv::Expiry;
+use coracle_level::Expiry;
 
 use crate::{
     command::{Arguments, Outcome, Unit},

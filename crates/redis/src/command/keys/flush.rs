@@ -6,7 +6,7 @@
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use coracle_kv::KeyRange;
+use coracle_level::KeyRange;
 
 use super::{in_database, outermost};
 use crate::{

@@ -8,7 +8,7 @@ mod object;
 mod restore;
 
 use bytes::Bytes;
-use coracle_kv::KeyRange;
+use coracle_level::KeyRange;
 
 pub(crate) use self::flush::flushed_databases;
 use super::{Arguments, Flags, Keys, Outcome, Run, Spec};

@@ -1,7 +1,7 @@
 //! `RESTORE`, which creates a key from a value in Redis's format.
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, collections::Score};
+use coracle_level::{Expiry, collections::Score};
 use coracle_rdb::{self as rdb, Item, Limits, Payload};
 
 use super::{expiry::Deadline, run_command};

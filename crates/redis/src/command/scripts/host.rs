@@ -3,7 +3,7 @@
 use std::mem;
 
 use bytes::Bytes;
-use coracle_kv::procedure::Margin;
+use coracle_level::procedure::Margin;
 
 use crate::{
     command::{self, Flags, Outcome, Services, Spec},

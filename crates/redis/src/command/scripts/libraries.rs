@@ -8,7 +8,7 @@
 //! | `n`, function name in lower case | The [`Function`], which is all that a repeated call reads |
 
 use bytes::Bytes;
-use coracle_kv::KeyRange;
+use coracle_level::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, read, rows};

@@ -10,7 +10,7 @@
 //! A script stays in the node's local cache if its command cannot write, or if the quota leaves no room for it.
 
 use bytes::Bytes;
-use coracle_kv::{Error, KeyRange, procedure::Margin};
+use coracle_level::{Error, KeyRange, procedure::Margin};
 use serde::{Deserialize, Serialize};
 
 use super::{decode, encode, read, rows};

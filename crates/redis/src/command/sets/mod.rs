@@ -5,7 +5,7 @@ pub(super) mod random;
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use coracle_kv::Expiry;
+use coracle_level::Expiry;
 
 use super::{Arguments, Keys, Outcome, Spec, lists::NOT_POSITIVE};
 use crate::{

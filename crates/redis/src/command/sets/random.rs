@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use coracle_kv::KeyRange;
+use coracle_level::KeyRange;
 
 use crate::{
     command::Arguments,

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, hash_map::Entry};
 
 use bytes::Bytes;
-use coracle_kv::collections::Score;
+use coracle_level::collections::Score;
 
 use super::{MEMBER_BYTES, members_reply, store};
 use crate::{

@@ -7,7 +7,7 @@ mod ranges;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use coracle_kv::collections::Score;
+use coracle_level::collections::Score;
 
 use super::{Arguments, Flags, Keys, Outcome, Spec, keys, sets::random};
 use crate::{

@@ -3,7 +3,7 @@
 mod lcs;
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, store::Limits};
+use coracle_level::{Expiry, store::Limits};
 
 use super::{
     Arguments, Keys, Outcome, Spec,

@@ -1,7 +1,7 @@
 //! A command or subcommand, as `COMMAND` classifies it.
 
 use bytes::Bytes;
-use coracle_kv::procedure::Margin;
+use coracle_level::procedure::Margin;
 
 use super::attributes::{CATEGORIES, FLAGS, KEY_FLAGS, LATER_KEY_FLAGS};
 use crate::{

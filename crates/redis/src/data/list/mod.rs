@@ -9,7 +9,7 @@ pub(crate) mod position;
 use std::{iter, mem, ops::Range};
 
 use bytes::Bytes;
-use coracle_kv::{Expiry, KeyRange, internal::index_range};
+use coracle_level::{Expiry, KeyRange, internal::index_range};
 
 pub(crate) use self::position::suffix;
 use super::{

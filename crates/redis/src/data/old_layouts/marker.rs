@@ -4,7 +4,7 @@
 //! be counted. The first change replaces the marker with a head.
 
 use bytes::Bytes;
-use coracle_kv::collections::ListPositions;
+use coracle_level::collections::ListPositions;
 
 use crate::{
     data::{Collection, Db, Kind, Result},

@@ -13,7 +13,7 @@ mod tests;
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use coracle_kv::collections::{RankingKeys, Score};
+use coracle_level::collections::{RankingKeys, Score};
 
 use super::{
     Collection, Db, Failure, Kind, Result, Scan,

@@ -12,7 +12,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::{Buf, Bytes};
-use coracle_kv::{KeyRange, procedure::Margin};
+use coracle_level::{KeyRange, procedure::Margin};
 
 use super::{Id, Stream, next};
 use crate::{

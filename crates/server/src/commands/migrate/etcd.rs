@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use coracle::client::{ClientOptions, address_endpoint};
-use coracle_etcd::{Client, Code as StatusCode, Status, pb};
+use coracle_etcd::{
+    internal::{Client, Code as StatusCode, Status},
+    pb,
+};
 use tokio::time::sleep;
 
 use super::connection::RETRY_PAUSE;

@@ -14,7 +14,10 @@ use coracle::{
     client::ClientTls,
     level::{KeyRange, LeaseId, Level, Scan, Snapshot, handle::LeaseStatus, history::RangeQuery},
 };
-use coracle_etcd::{Code as StatusCode, Status, pb};
+use coracle_etcd::{
+    internal::{Code as StatusCode, Status},
+    pb,
+};
 use coracle_redis::copy::Row;
 use futures_util::{StreamExt, stream};
 use serde_json::json;

@@ -13,7 +13,10 @@ use coracle::{
     client::Credentials,
     level::{LeaseId, Revision, Value, history::Record, machine::BackupWriter, store::Limits},
 };
-use coracle_etcd::{Code as StatusCode, Status, pb};
+use coracle_etcd::{
+    internal::{Code as StatusCode, Status},
+    pb,
+};
 use tempfile::NamedTempFile;
 
 use super::{RestoreArgs, RevisionArgs, restore};

@@ -12,7 +12,7 @@ use coracle::{
     RecoveryError, StorageUrl,
     core::Index,
     internal::{Destination, Salvage},
-    level::{KeyRange, internal::Losses, procedure::split_element},
+    level::{KeyRange, machine::internal::Losses, procedure::split_element},
     storage::StorageError,
 };
 use serde_json::{Map, Value as Json, json};
