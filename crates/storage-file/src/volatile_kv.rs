@@ -13,8 +13,8 @@ use coracle_storage::{
 
 /// Key-value data in a store that is less durable than the log.
 ///
-/// It reports this through [`KvRoles::is_volatile`]. The replica then takes a snapshot before it compacts the log, never
-/// compacts the log beyond a snapshot, and starts from the latest one (C7).
+/// It reports this through [`KvRoles::is_volatile`]. The replica then takes a snapshot before it compacts the log,
+/// never compacts the log beyond a snapshot, and starts from the latest one (C7).
 pub(crate) struct VolatileKv {
     kv: Arc<dyn KvStore>,
     /// The last installed snapshot's index.

@@ -10,8 +10,8 @@ use crate::{
 };
 
 impl Transaction<'_> {
-    /// Executes [`Step::Create`](coracle_kv::Step::Create). Returns the previous value. All earlier entries must be in the
-    /// store.
+    /// Executes [`Step::Create`](coracle_kv::Step::Create). Returns the previous value. All earlier entries must be in
+    /// the store.
     pub(crate) fn create(
         &mut self,
         key: &[u8],
@@ -105,8 +105,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Executes [`Step::Unrank`](coracle_kv::Step::Unrank), and adds the number of members read to `cleared`. All earlier
-    /// entries must be in the store.
+    /// Executes [`Step::Unrank`](coracle_kv::Step::Unrank), and adds the number of members read to `cleared`. All
+    /// earlier entries must be in the store.
     pub(crate) fn unrank(
         &mut self,
         ranking: &[u8],

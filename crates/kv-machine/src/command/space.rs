@@ -3,20 +3,27 @@
 //! The command is the byte 7, then `Option<u64>`. Its reply is encoded like the reply to a user administration command.
 
 use bytes::Bytes;
-use coracle_kv::{Result, Step, WriteRequest, procedure::Margin};
+use coracle_kv::{
+    Effect, Result, Step, WriteRequest,
+    collection::{CollectionHead, PACKED, is_client_key},
+    procedure::Margin,
+};
 use coracle_storage::Growth;
 
 use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
     split_user,
 };
-use crate::collections::effects_may_grow;
 use crate::unknown_variant;
 
 /// The command's tag byte.
 const QUOTA: u8 = 7;
 /// Maximum value length that counts as bookkeeping for a removal, such as a collection's new length.
 const BOOKKEEPING_BYTES_MAX: usize = 32;
+/// Maximum length for a head or index row that a procedure rewrites when it removes elements.
+const INDEX_BYTES_MAX: usize = 8 << 10;
+/// Number of such rows that a procedure may rewrite beyond one for each row that it removes.
+const INDEX_ROWS_MAX: usize = 8;
 
 /// Encodes a command that sets the quota on the data size, or removes it.
 /// [`decode_administered`](crate::wire::decode_administered) decodes the reply.
@@ -82,6 +89,38 @@ fn uses_margin(command: &[u8]) -> bool {
         },
         _ => false,
     }
+}
+
+/// A procedure that removes elements also rewrites their collection's head and some index rows. Storing a string, or
+/// writing without removing anything, is growth.
+fn effects_may_grow(margin: Margin, writes: &[(Bytes, Effect)]) -> bool {
+    let mut removals = 0;
+    let mut puts = 0;
+    for (key, effect) in writes {
+        match effect {
+            Effect::Expire(_) => {}
+            Effect::Delete | Effect::Release => removals += 1,
+            // Only packed heads are edited.
+            Effect::Edit(splices, _) => {
+                let added: usize = splices.iter().map(|splice| splice.bytes.len()).sum();
+                let growth = added.saturating_sub(splices.iter().map(|splice| splice.replaced.len()).sum());
+                if growth > INDEX_BYTES_MAX && margin != Margin::Full {
+                    return true;
+                }
+                puts += usize::from(growth > 0);
+            }
+            Effect::Put(value, _) => {
+                let is_head = CollectionHead::parse(value).is_some() || value.starts_with(PACKED);
+                // Commands with the full margin never add to a head's elements.
+                let may_be_large = is_head && margin == Margin::Full;
+                if value.len() > INDEX_BYTES_MAX && !may_be_large || (is_client_key(key) && !is_head) {
+                    return true;
+                }
+                puts += 1;
+            }
+        }
+    }
+    puts > 0 && (removals == 0 || puts > removals + INDEX_ROWS_MAX)
 }
 
 /// Each removal may come with one short put, because that is how clients shrink a collection.

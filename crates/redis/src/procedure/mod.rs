@@ -161,8 +161,8 @@ impl Caller {
         self.state().is_some_and(|state| state.has_third_layout())
     }
 
-    /// Returns whether the client may write an internal row as [`Effects`](coracle_level::procedure::Effects), which can
-    /// exceed the quota. The store checks no roles for such a row then.
+    /// Returns whether the client may write an internal row as [`Effects`](coracle_level::procedure::Effects), which
+    /// can exceed the quota. The store checks no roles for such a row then.
     pub(crate) fn may_use_margin(&self, row: &[u8]) -> bool {
         self.state().is_some_and(|state| state.has_margin()) && self.access.may_write(row)
     }
