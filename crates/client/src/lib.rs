@@ -28,7 +28,7 @@
 //! With the `typed` feature, `typed::RemoteHandle` calls an application's typed state machine.
 //!
 //! To write your own client or server, use the generated messages and stubs in [`pb`].
-//! [`wire`] and [`status`] convert them to and from [`coracle_kv`] types.
+//! [`wire`] and [`status`] convert them to and from [`coracle_level`] types.
 
 // Imports point one way: `admin`, `kv` and `watch`, then `client`, `routing`, `connection`, and finally `wire`.
 mod admin;

@@ -1,4 +1,4 @@
-//! Conversions between gRPC messages and [`coracle_kv`] types, for writing your own client or server.
+//! Conversions between gRPC messages and [`coracle_level`] types, for writing your own client or server.
 //!
 //! Either side may be newer than the other, so an unknown or empty oneof is an error, never a default.
 

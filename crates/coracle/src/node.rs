@@ -116,9 +116,7 @@ impl Node {
         }
         match changes {
             MachineChanges::KeyValue(feeds) => {
-                if space.directory.is_some() {
-                    crate::space::relief::spawn(&node, &feeds);
-                }
+                crate::space::relief::spawn(&node, &feeds);
                 let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(feeds.procedures.clone());
                 let kv = kv.with_changes(feeds.changes.clone()).with_users(feeds.users.clone());
                 local = Some(Arc::new(kv.with_backups(feeds.backups.clone())));

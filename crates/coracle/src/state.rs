@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc};
 
 use coracle_core::GroupId;
 use coracle_storage::{
-    Durability, KvEngine, KvStore, Result, StorageError,
+    DiskMeasurement, Durability, KvEngine, KvStore, Result, StorageError,
     files::{Directory, identity},
 };
 use coracle_storage_file::Layout;
@@ -119,17 +119,9 @@ impl KvEngine for DirectoryState {
         self.engine.lock().as_ref().map_or(Ok(()), |engine| engine.check_space())
     }
 
-    fn unflushed_bytes(&self) -> u64 {
+    fn measure(&self) -> DiskMeasurement {
         let open = self.engine.lock().clone();
-        open.map_or(0, |engine| engine.unflushed_bytes())
-    }
-
-    fn reusable_bytes(&self) -> u64 {
-        self.engine.lock().as_ref().map_or(0, |engine| engine.reusable_bytes())
-    }
-
-    fn state_bytes(&self) -> u64 {
-        self.engine.lock().as_ref().map_or(0, |engine| engine.state_bytes())
+        open.map(|engine| engine.measure()).unwrap_or_default()
     }
 
     fn set_reserve(&self, bytes: u64) {

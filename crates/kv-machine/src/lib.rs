@@ -341,7 +341,7 @@ impl LevelMachine {
 ///
 /// Such a match denies `clippy::wildcard_enum_match_arm`, so that a new variant cannot end up here unnoticed.
 fn unknown_variant() -> ! {
-    unreachable!("coracle-kv has a variant that coracle-level does not handle")
+    unreachable!("coracle-kv has a variant that coracle-kv-machine does not handle")
 }
 
 impl StateMachine for LevelMachine {

@@ -22,6 +22,8 @@ pub(super) struct Health {
     are_changes_suspect: bool,
     /// Whether a replica comparison has found that the current state differs from the majority.
     pub(super) has_diverged: bool,
+    /// Whether the next rebuild deletes the state instead of setting it aside.
+    pub(super) is_given_up: bool,
     /// Whether the store may hold the users of a state that was given up.
     has_kept_users: bool,
     /// The applied index at the last housekeeping.
@@ -71,9 +73,10 @@ impl LevelMachine {
         self.kv.check_health().and_then(|()| check(&self.health.damage))
     }
 
-    /// Sets the data aside, or deletes it if it `is_given_up`. Continues with an empty state, which stays hidden until
+    /// Sets the data aside, or deletes it if it is given up. Continues with an empty state, which stays hidden until
     /// it has reached `required`.
-    pub(super) fn start_rebuild(&mut self, reason: &str, required: Index, is_given_up: bool) -> Result<()> {
+    pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
+        let is_given_up = std::mem::take(&mut self.health.is_given_up);
         let required = required.max(self.health.hidden_until.unwrap_or_default());
         // If the store is healthy, the rows themselves are wrong, and may have been for a long time.
         self.health.are_changes_suspect |= self.health.has_diverged || !is_given_up && self.kv.check_health().is_ok();
@@ -82,6 +85,7 @@ impl LevelMachine {
         // Readers on other threads check their pin after each read, so they never use the empty store.
         self.past.pins.clear();
         if is_given_up {
+            // Frees the copies that earlier rebuilds have set aside.
             self.kv.roles().incoming.map_or(Ok(()), |data| data.delete_damaged())?;
         } else if !self.incoming.replace(|_| self.kv.set_aside(reason))? && self.kv.is_durable() {
             let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
@@ -90,7 +94,7 @@ impl LevelMachine {
         self.health.has_diverged = false;
         self.health.has_kept_users = is_given_up;
         let kept = if is_given_up { kept_users::rows(&self.users.feed(), required) } else { Vec::new() };
-        // This resets every table, and keeps the feeds.
+        // This deletes any remaining data, resets every table, and keeps the feeds.
         self.replace(Index::ZERO, |kv| kv.replace_add(kept))?;
         self.health.hidden_until = Some(required);
         self.publish_if_rebuilt();

@@ -11,6 +11,10 @@ use coracle_storage::{
 use super::{Feeds, LevelMachine, hash, layout};
 
 impl MachineRoles for LevelMachine {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn kind(&mut self) -> MachineKind {
         MachineKind::KeyValue
     }
@@ -101,7 +105,7 @@ impl Rebuildable for LevelMachine {
     }
 
     fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
-        self.start_rebuild(reason, required, false)
+        self.start_rebuild(reason, required)
     }
 }
 
@@ -114,9 +118,8 @@ impl Streamed for LevelMachine {
         self.reload(index, |machine| machine.incoming.switch(index))
     }
 
-    /// A state that has turned out to be wrong or damaged since the permission is set aside instead.
-    fn discard(&mut self, reason: &str, required: Index) -> Result<()> {
-        let is_intact = !self.health.has_diverged && self.kv.check_health().is_ok();
-        self.start_rebuild(reason, required, is_intact)
+    fn begin_discard(&mut self) -> bool {
+        self.health.is_given_up = !self.health.has_diverged && self.kv.check_health().is_ok();
+        self.health.is_given_up
     }
 }

@@ -98,7 +98,7 @@ pub struct ScanPage {
 /// ```
 /// use std::sync::Arc;
 ///
-/// use coracle_level::{Error, Result, store::{Answer, Call, Kv}};
+/// use coracle_kv::{Answer, Call, Error, Kv, Result};
 ///
 /// struct ReadOnly(Arc<dyn Kv>);
 ///

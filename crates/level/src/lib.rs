@@ -1,6 +1,6 @@
 //! An ordered key-value store with MVCC snapshots, transactions, leases, watches and distributed locks.
 //!
-//! Start with [`Level`]. It works the same way on an embedded replica, a remote cluster and [`MemoryKv`].
+//! Start with [`Level`]. It works the same way on an embedded replica, a remote cluster and `MemoryKv`.
 //! It retries failed requests, and applies each write at most once.
 //! This crate contains no Raft or network code.
 //!
@@ -30,7 +30,8 @@
 //! Most applications need only the types on this page, plus [`codec`] for typed keys and values.
 
 mod db;
-#[cfg(all(test, feature = "machine"))]
+#[cfg(test)]
+#[cfg(feature = "machine")]
 mod tests;
 
 pub use coracle_kv::{

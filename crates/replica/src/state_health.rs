@@ -184,7 +184,8 @@ impl StateGuard {
     ) -> Result<ResetOutcome, StorageError> {
         let has_whole_log = *reset.continuable.start() == Index::ZERO;
         let rebuild = machine.rebuild();
-        let is_given_up = self.health.cause() == Some(Cause::NoRoom);
+        let is_given_up =
+            self.health.cause() == Some(Cause::NoRoom) && machine.streamed().is_some_and(|it| it.begin_discard());
         let has_diverged = rebuild == Rebuild::WithoutOwnSnapshots && (reset.has_peers || has_whole_log);
         if has_diverged || is_given_up {
             // This comes first: after a crash, an empty state would be restored from them. They are not set aside like
@@ -203,10 +204,7 @@ impl StateGuard {
                 "the log is compacted, no stored snapshot covers the missing entries, and there is no other voter";
             return Ok(ResetOutcome::Refused(why.to_owned()));
         }
-        match machine.streamed().filter(|_| is_given_up) {
-            Some(streamed) => streamed.discard(&self.health.describe(), self.served)?,
-            None => machine.set_aside(&self.health.describe(), self.served)?,
-        }
+        machine.set_aside(&self.health.describe(), self.served)?;
         let snapshot = snapshot.filter(|meta| !reset.has_peers || has_room_for(machine, meta));
         if let Some(meta) = &snapshot {
             VerifyingReader::install(snapshots, meta, machine)?;

@@ -118,12 +118,6 @@ pub(crate) fn allow_deletions(file: &IdentityFile) -> Result<bool> {
 /// Adapts a complete store for use as a key-value engine.
 pub struct StoreKvEngine(pub Arc<dyn Store>);
 
-impl StoreKvEngine {
-    fn measure(&self) -> DiskMeasurement {
-        self.0.roles().volume.and_then(|volume| volume.measure().ok()).unwrap_or_default()
-    }
-}
-
 impl KvEngine for StoreKvEngine {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.0.kv(group)
@@ -141,16 +135,8 @@ impl KvEngine for StoreKvEngine {
         self.0.durability()
     }
 
-    fn unflushed_bytes(&self) -> u64 {
-        self.measure().unflushed
-    }
-
-    fn reusable_bytes(&self) -> u64 {
-        self.measure().reusable
-    }
-
-    fn state_bytes(&self) -> u64 {
-        self.measure().state
+    fn measure(&self) -> DiskMeasurement {
+        self.0.roles().volume.and_then(|volume| volume.measure().ok()).unwrap_or_default()
     }
 
     fn set_reserve(&self, bytes: u64) {

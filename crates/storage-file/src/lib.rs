@@ -309,12 +309,10 @@ impl Volume for FileStore {
 
     fn measure(&self) -> Result<DiskMeasurement> {
         // Read before the free space: a flush in between then counts twice, instead of not at all.
-        let unflushed = self.shared.kv.unflushed_bytes();
-        let reusable = self.shared.kv.reusable_bytes();
-        let mut disk = files::measure(self.directory())?;
-        disk.unflushed = unflushed;
-        disk.reusable = reusable;
-        disk.state = self.shared.kv.state_bytes();
+        let mut disk = self.shared.kv.measure();
+        let space = files::disk_space(self.directory())?;
+        disk.size = space.size_bytes;
+        disk.free = space.free_bytes;
         Ok(disk)
     }
 

@@ -171,7 +171,6 @@ impl Handle {
 }
 
 // A method that is not forwarded would silently fall back to its default.
-#[warn(clippy::missing_trait_methods)]
 #[deny(clippy::missing_trait_methods)]
 impl KvStore for Handle {
     fn applied(&self) -> Result<Option<Index>> {

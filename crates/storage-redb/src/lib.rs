@@ -57,7 +57,7 @@ use std::{
 };
 
 use coracle_core::GroupId;
-use coracle_storage::{Durability, KvEngine, KvStore, Result, files::Directory};
+use coracle_storage::{DiskMeasurement, Durability, KvEngine, KvStore, Result, files::Directory};
 
 use crate::{
     database::Mode,
@@ -197,16 +197,13 @@ impl KvEngine for RedbEngine {
         self.engines.current().shared.check_space()
     }
 
-    fn unflushed_bytes(&self) -> u64 {
-        self.engines.current().shared.unflushed_bytes()
-    }
-
-    fn reusable_bytes(&self) -> u64 {
-        self.engines.current().shared.database.reusable_bytes()
-    }
-
-    fn state_bytes(&self) -> u64 {
-        self.engines.current().shared.database.state_bytes()
+    fn measure(&self) -> DiskMeasurement {
+        let shared = &self.engines.current().shared;
+        let mut claims = DiskMeasurement::default();
+        claims.unflushed = shared.unflushed_bytes();
+        claims.reusable = shared.database.reusable_bytes();
+        claims.state = shared.database.state_bytes();
+        claims
     }
 
     fn set_reserve(&self, bytes: u64) {

@@ -8,7 +8,7 @@ const FLOOR_BYTES_MAX: u64 = 64 << 20;
 /// | Free space | Effect |
 /// |---|---|
 /// | Below twice the reserve | The store collects garbage at once |
-/// | Within the reserve's size of it, up to 1 GiB | The leader halves the history, and drops it in the last quarter |
+/// | Below the reserve plus as much again, up to 1 GiB | The leader halves the history, and drops it in the last quarter |
 /// | Below the reserve | The leader rejects commands that may grow the state |
 /// | Below half the reserve | It also rejects small additions, and a snapshot no longer fits |
 /// | Below the floor: a quarter of it, up to 64 MiB | A node that can give up its state stops appending growing commands |

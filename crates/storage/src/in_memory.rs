@@ -174,6 +174,10 @@ impl<M: Machine> StateMachine for InMemory<M> {
 }
 
 impl<M: Machine> MachineRoles for InMemory<M> {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn state_hash(&mut self) -> Option<u64> {
         Some(u64::from(crc32fast::hash(&self.save())))
     }

@@ -1,13 +1,11 @@
 //! Wraps a state machine without repeating its methods.
 
-use std::{any::Any, sync::Arc};
-
 use bytes::Bytes;
 use coracle_core::{EntryBatch, Index};
 
 use crate::{
-    Applied, ExternalMachine, FlushJob, Health, MachineCall, MachineKind, MachineRoles, Queried, Rebuild, Rebuildable,
-    Result, SnapshotReader, SnapshotSource, StateMachine, Streamed, Timed,
+    Applied, Health, MachineCall, MachineRoles, Queried, Rebuild, Rebuildable, Result, SnapshotReader, SnapshotSource,
+    StateMachine, Streamed,
 };
 
 /// Code that runs around another state machine's calls, for example to measure or audit them.
@@ -74,10 +72,9 @@ pub trait Interceptor: Send {
         inner.set_aside(reason, required)
     }
 
-    /// Returns whether a snapshot may stream directly into `inner`, and whether `inner` may discard its state to make
-    /// room for one. That bypasses [`Interceptor::install`] and [`Interceptor::set_aside`].
+    /// Returns whether a snapshot may stream directly into `inner`, which bypasses [`Interceptor::install`].
     ///
-    /// Keep `false` if you override those, or change the contents of snapshots. The key-value store on `file:` storage
+    /// Keep `false` if you override `install`, or change the contents of snapshots. The key-value store on `file:` storage
     /// then needs disk space for a snapshot file beside its data, and cannot recover from a full disk by itself.
     fn allows_streamed_snapshots(&self) -> bool {
         false
@@ -146,30 +143,13 @@ impl<I: Interceptor> StateMachine for Intercepted<I> {
     }
 }
 
-#[deny(clippy::missing_trait_methods)]
 impl<I: Interceptor> MachineRoles for Intercepted<I> {
-    fn kind(&mut self) -> MachineKind {
-        self.inner.kind()
-    }
-
-    fn size_hint(&mut self) -> Option<u64> {
-        self.inner.roles()?.size_hint()
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        self.inner.roles()
     }
 
     fn state_hash(&mut self) -> Option<u64> {
         self.interceptor.state_hash(&mut *self.inner)
-    }
-
-    fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
-        self.inner.roles().map_or(Ok(None), MachineRoles::begin_flush)
-    }
-
-    fn link(&mut self) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.inner.roles()?.link()
-    }
-
-    fn timed(&mut self) -> Option<&mut dyn Timed> {
-        self.inner.timed()
     }
 
     fn rebuildable(&mut self) -> Option<&mut dyn Rebuildable> {
@@ -178,10 +158,6 @@ impl<I: Interceptor> MachineRoles for Intercepted<I> {
 
     fn streamed(&mut self) -> Option<&mut dyn Streamed> {
         self.inner.streamed().filter(|_| self.interceptor.allows_streamed_snapshots())
-    }
-
-    fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
-        self.inner.external()
     }
 }
 

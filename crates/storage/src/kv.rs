@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 
-use crate::{Durability, KvRoles, Result, StorageError};
+use crate::{DiskMeasurement, Durability, KvRoles, Result, StorageError};
 
 /// Longest key that a [`KvStore`] must accept. The key-value state machine builds its rows' keys from keys of up to
 /// 64 KiB, which escaping can double.
@@ -144,19 +144,9 @@ pub trait KvEngine: Send + Sync {
         Ok(())
     }
 
-    /// Estimates the disk space needed to write out the changes still in memory.
-    fn unflushed_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Estimates how much space from deleted data the engine will reuse before it takes more from the disk.
-    fn reusable_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Returns the size of all groups' live data, including history.
-    fn state_bytes(&self) -> u64 {
-        0
+    /// Returns the engine's claims on the disk. The size and the free space are ignored.
+    fn measure(&self) -> DiskMeasurement {
+        DiskMeasurement::default()
     }
 
     /// Sets the disk space that the node keeps free. Must not block on a device.
@@ -236,7 +226,7 @@ pub trait KvStore: Send + Sync {
     fn replace_end(&self, applied: Index) -> Result<()>;
 
     /// Returns the optional features. A wrapper returns the inner store's, and so keeps all of them, including those
-    /// of later releases. Called often; must not block.
+    /// of later releases, unless it [changes or delays data](KvRoles). Called often; must not block.
     fn roles(&self) -> KvRoles<'_>;
 
     /// Like [`KvStore::write`]. Each pair in `copies` names a key in the batch, and the key that had the same value

@@ -73,6 +73,9 @@ pub trait StateMachine: Send {
 
     /// Returns the state machine's optional features, or `None` if it has none. A wrapper returns the inner state
     /// machine's, and so keeps all of them, including those of later releases. Must not block.
+    ///
+    /// Two roles bypass a wrapper's `install` and `flush`. One that changes snapshots or has state of its own must
+    /// implement [`MachineRoles`], and return `None` from `streamed` and `begin_flush`.
     fn roles(&mut self) -> Option<&mut dyn MachineRoles>;
 
     /// Answers a query like [`query`](StateMachine::query), or returns a job if the query reads a lot of data. The job

@@ -141,7 +141,8 @@ fn c35_given_up_state_keeps_its_users_across_a_restart() {
         request.on_reply(now, reply);
     }
     assert_eq!(machine.maintain().unwrap(), Health::MayDiscard);
-    machine.discard("a test", Index(3)).unwrap();
+    assert!(machine.begin_discard());
+    machine.set_aside("a test", Index(3)).unwrap();
     store.roles().volume.unwrap().set_reserve(0);
     // The snapshot is older than the state that was given up, and lacks the second user.
     for applied in [0, 2, 2] {

@@ -243,6 +243,10 @@ impl<S: ExternalState> StateMachine for External<S> {
 }
 
 impl<S: ExternalState> MachineRoles for External<S> {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         Some(self)
     }

@@ -347,6 +347,10 @@ impl StateMachine for List {
 }
 
 impl MachineRoles for List {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn size_hint(&mut self) -> Option<u64> {
         self.is_cleared.then_some(self.commands.len() as u64)
     }

@@ -1,12 +1,8 @@
 //! Typed state machines: sessions, deadlines and rolling upgrades, and deliberate bugs in them.
 
 use std::{
-    any::Any,
     cell::Cell,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -16,7 +12,7 @@ use coracle_sim::{
     Failure, FaultMix, Invariant, Options, Report, Workload, run_with,
     typed::{Completed, TypedWorkload},
 };
-use coracle_storage::{Applied, MachineRoles, Result, SnapshotReader, SnapshotSource, StateMachine, Timed};
+use coracle_storage::{Applied, MachineRoles, Result, SnapshotReader, SnapshotSource, StateMachine};
 use coracle_test_scope::{require, runs_long_tests};
 use coracle_typed::{ApplyContext, Typed, TypedMachine, wire::Command};
 use serde::{Deserialize, Serialize};
@@ -356,15 +352,11 @@ impl StateMachine for Tampered {
 }
 
 impl MachineRoles for Tampered {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        self.machine.roles()
+    }
+
     fn state_hash(&mut self) -> Option<u64> {
         self.machine.state_hash().filter(|_| !self.hides_hash)
-    }
-
-    fn link(&mut self) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.machine.roles()?.link()
-    }
-
-    fn timed(&mut self) -> Option<&mut dyn Timed> {
-        self.machine.timed()
     }
 }

@@ -103,9 +103,9 @@ fn only_groups_with_changes_share_the_write_buffer() {
     let shared = &engine.engines.current().shared;
     let whole = RedbOptions::default().buffer_bytes;
     let groups: Vec<_> = (1..=20).map(|group| engine.kv(GroupId(group)).unwrap()).collect();
-    assert_eq!((shared.buffer_bytes(), engine.unflushed_bytes()), (whole, 0));
+    assert_eq!((shared.buffer_bytes(), engine.measure().unflushed), (whole, 0));
     groups[..4].iter().for_each(|kv| kv.write(vec![put("a", "1")], Index(1)).unwrap());
-    assert!(shared.buffer_bytes() == whole / 4 && engine.unflushed_bytes() > 0);
+    assert!(shared.buffer_bytes() == whole / 4 && engine.measure().unflushed > 0);
 }
 
 #[test]

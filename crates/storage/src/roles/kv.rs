@@ -7,7 +7,8 @@ use crate::{FlushJob, IncomingData, KvStore, Result, ScanRange};
 /// The optional features that [`KvStore::roles`] hands out. The default has none.
 ///
 /// Roles reach the inner store directly. A wrapper that changes keys or values, or delays writes, must therefore clear
-/// `background`, `incoming`, `prefetch` and `counter`, or replace them with its own.
+/// `background`, `incoming`, `prefetch` and `counter`, or replace them with its own. One that caches data must also
+/// replace `repair`.
 #[derive(Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct KvRoles<'a> {

@@ -6,8 +6,8 @@ use coracle_core::{Index, LogTime};
 
 use crate::{ExternalMachine, FlushJob, MachineKind, Result, SnapshotReceiver, StateMachine, StorageError};
 
-/// The optional features that [`StateMachine::roles`] hands out. Each method is independent of the others, and its
-/// default means that the feature is absent.
+/// The optional features that [`StateMachine::roles`] hands out. Each method is independent of the others. Its
+/// default forwards to [`inner`](MachineRoles::inner), and without that the feature is absent.
 ///
 /// ```
 /// use coracle_storage::MachineRoles;
@@ -16,28 +16,36 @@ use crate::{ExternalMachine, FlushJob, MachineKind, Result, SnapshotReceiver, St
 ///
 /// // With `fn roles(&mut self) -> Option<&mut dyn MachineRoles> { Some(self) }` in its `StateMachine` implementation.
 /// impl MachineRoles for Document {
+///     fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+///         None
+///     }
+///
 ///     fn size_hint(&mut self) -> Option<u64> {
 ///         Some(self.0.len() as u64)
 ///     }
 /// }
 /// ```
 pub trait MachineRoles {
+    /// Returns the roles of the state machine that this one wraps, if any. A wrapper then overrides only the methods
+    /// that it changes.
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles>;
+
     /// Returns the state machine's kind, which the node stores with the data and compares with its peers. The kind must
     /// not change once data exists, because a node refuses to open data recorded with a different kind.
     fn kind(&mut self) -> MachineKind {
-        MachineKind::Custom
+        self.inner().map_or(MachineKind::Custom, MachineRoles::kind)
     }
 
     /// Returns the approximate size of a snapshot of the current state, if that is cheap to compute. Called after each
     /// `apply`. The replica uses it to reclaim space when the log or a snapshot is much larger than the state.
     fn size_hint(&mut self) -> Option<u64> {
-        None
+        self.inner()?.size_hint()
     }
 
     /// Returns a hash of the state that is equal on all replicas at the same applied index, or `None` if that is too
     /// expensive.
     fn state_hash(&mut self) -> Option<u64> {
-        None
+        self.inner()?.state_hash()
     }
 
     /// Starts a flush that runs concurrently with later calls. Returns `None` if the state machine only supports
@@ -46,32 +54,32 @@ pub trait MachineRoles {
     /// # Errors
     /// Fails if the state cannot be written. The replica then stops.
     fn begin_flush(&mut self) -> Result<Option<FlushJob>> {
-        Ok(None)
+        self.inner().map_or(Ok(None), MachineRoles::begin_flush)
     }
 
     /// Returns the part that a typed state machine or the key-value store shares with its node's handles.
     fn link(&mut self) -> Option<Arc<dyn Any + Send + Sync>> {
-        None
+        self.inner()?.link()
     }
 
     /// Returns the role of a state that uses log time. Without it, the leader writes no time entries.
     fn timed(&mut self) -> Option<&mut dyn Timed> {
-        None
+        self.inner()?.timed()
     }
 
     /// Returns the role of a state that can be rebuilt. Without it, damage stops the replica.
     fn rebuildable(&mut self) -> Option<&mut dyn Rebuildable> {
-        None
+        self.inner()?.rebuildable()
     }
 
     /// Returns the role of a state that receives snapshots without a file.
     fn streamed(&mut self) -> Option<&mut dyn Streamed> {
-        None
+        self.inner()?.streamed()
     }
 
     /// Returns the role of a state that is kept outside the node's store.
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
-        None
+        self.inner()?.external()
     }
 }
 
@@ -162,7 +170,7 @@ pub enum Health {
     /// The state stays in use.
     Fine,
     /// The state leaves no room for the leader's snapshot, and the cluster has permitted giving it up. The replica
-    /// stops using it, deletes its stored snapshots, and calls [`Streamed::discard`].
+    /// stops using it, deletes its stored snapshots, and [discards](Streamed::begin_discard) it.
     MayDiscard,
 }
 
@@ -177,11 +185,9 @@ pub trait Streamed {
     /// Fails if there is no such snapshot, or if the state cannot be written.
     fn install_received(&mut self, index: Index) -> Result<()>;
 
-    /// Like [`Rebuildable::set_aside`], but deletes the state to make room. Only follows [`Health::MayDiscard`].
-    ///
-    /// # Errors
-    /// Fails if the state cannot be deleted. The replica then stops.
-    fn discard(&mut self, reason: &str, required: Index) -> Result<()>;
+    /// Makes the next [`Rebuildable::set_aside`] delete the state instead of keeping it. Only follows
+    /// [`Health::MayDiscard`]. Returns `false` and changes nothing if the state has since turned out to be damaged.
+    fn begin_discard(&mut self) -> bool;
 }
 
 /// Calls to the roles, which also cover a state machine that lacks them.

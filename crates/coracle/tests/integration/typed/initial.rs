@@ -101,6 +101,10 @@ impl StateMachine for Unattended {
 }
 
 impl MachineRoles for Unattended {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn kind(&mut self) -> MachineKind {
         MachineKind::Typed
     }

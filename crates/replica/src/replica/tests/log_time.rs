@@ -115,6 +115,10 @@ impl StateMachine for Timers {
 }
 
 impl MachineRoles for Timers {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn timed(&mut self) -> Option<&mut dyn Timed> {
         Some(self)
     }

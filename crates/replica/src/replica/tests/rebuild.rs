@@ -72,6 +72,10 @@ impl Fragile {
 }
 
 impl MachineRoles for Fragile {
+    fn inner(&mut self) -> Option<&mut dyn MachineRoles> {
+        None
+    }
+
     fn rebuildable(&mut self) -> Option<&mut dyn Rebuildable> {
         Some(self)
     }

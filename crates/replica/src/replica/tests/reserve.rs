@@ -128,6 +128,18 @@ fn c30_tight_disk_takes_a_snapshot_that_is_larger_than_the_log() {
 }
 
 #[test]
+fn c30_next_snapshot_is_estimated_from_the_size_hint() {
+    let mut cluster = Cluster::new(1, false, 1, defaults);
+    let id = cluster.elect();
+    cluster.write(id, 1 << 20).unwrap();
+    let request = RequestId(1);
+    cluster.input(id, Input::Propose { request, command: "clear".into() });
+    cluster.wait_for(&[request]);
+    cluster.write(id, 800).unwrap();
+    assert_eq!(cluster.replica(id).snapshot_estimate(), 800);
+}
+
+#[test]
 fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
     let mut cluster = Cluster::new(1, true, 1, small_log);
     let id = cluster.elect();
