@@ -112,7 +112,6 @@ pub enum Bug {
 
 impl Config {
     /// Returns whether `bug` is enabled.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     #[cfg(feature = "bugs")]
@@ -121,7 +120,6 @@ impl Config {
     }
 
     /// Returns `false`: this build has no deliberate bugs.
-    #[doc(hidden)]
     #[inline(always)]
     #[must_use]
     #[cfg(not(feature = "bugs"))]

@@ -59,7 +59,6 @@ pub struct Config {
     pub tail_bytes_max: usize,
     /// Bug to inject into this replica, if any.
     #[cfg(feature = "bugs")]
-    #[doc(hidden)]
     pub bug: Option<crate::Bug>,
 }
 

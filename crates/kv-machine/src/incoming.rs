@@ -122,7 +122,7 @@ impl Incoming {
         match self.slot.try_lock().filter(|_| self.is_obsolete(applied)) {
             Some(mut slot) => {
                 self.empty(&mut slot);
-                self.data()?.discard()
+                self.data()?.abort()
             }
             None => Ok(()),
         }
@@ -203,7 +203,7 @@ impl Transfer {
         }
         let Err(error) = step(self, data, &mut slot) else { return Ok(()) };
         incoming.empty(&mut slot);
-        data.discard()?;
+        data.abort()?;
         incoming.has_underestimated.fetch_or(matches!(error, StorageError::Full { .. }), Relaxed);
         Err(incoming.note_shortage(error, self.meta.size.saturating_sub(self.offset), self.stored_bytes))
     }

@@ -43,13 +43,11 @@ impl NodeRuntime {
     }
 
     /// Returns whether the current runtime belongs to a test with a paused clock.
-    #[doc(hidden)]
     pub fn is_clock_paused() -> bool {
         clock::is_paused()
     }
 
     /// Blocks a storage thread until `future` completes. A paused clock keeps advancing in the meantime.
-    #[doc(hidden)]
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         clock::block_on(&self.handle, future)
     }

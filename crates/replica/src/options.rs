@@ -55,7 +55,6 @@ pub struct ReplicaOptions {
     /// Reject a request if no leader is known within this time. Default: 2 s.
     pub leader_wait: Duration,
     /// Highest cluster format that this node supports. Override the build's default only to test format upgrades.
-    #[doc(hidden)]
     pub format_max: u32,
     /// Keeps the group from switching to a later cluster format than this, so that its members can roll back to an
     /// earlier release. The replica still follows a switch that has already happened. It must be at least

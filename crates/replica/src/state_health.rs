@@ -28,7 +28,7 @@ pub struct StateHealth(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     /// Mirrors `cause`, so that the check before each effect takes no lock.
-    is_damaged: AtomicBool,
+    is_fenced: AtomicBool,
     /// The first reason to replace the current state.
     cause: Mutex<Option<Cause>>,
 }
@@ -54,8 +54,8 @@ impl Cause {
 impl StateHealth {
     /// Returns whether the state machine has reported recoverable damage, or has given up its state, and has not been
     /// reset since.
-    pub fn is_damaged(&self) -> bool {
-        self.0.is_damaged.load(Ordering::Acquire)
+    pub fn is_fenced(&self) -> bool {
+        self.0.is_fenced.load(Ordering::Acquire)
     }
 
     pub(crate) fn cause(&self) -> Option<Cause> {
@@ -73,7 +73,7 @@ impl StateHealth {
     fn fence(&self, cause: Cause) {
         let mut first = self.0.cause.lock();
         first.get_or_insert(cause);
-        self.0.is_damaged.store(true, Ordering::Release);
+        self.0.is_fenced.store(true, Ordering::Release);
     }
 
     fn describe(&self) -> String {
@@ -83,7 +83,7 @@ impl StateHealth {
     /// Returns the completion for work that is refused because the state is about to be replaced.
     fn refusal(&self) -> Option<Completion> {
         let refuse = || Completion::Failed { what: self.describe(), is_log: false, is_damage: true };
-        self.is_damaged().then(refuse)
+        self.is_fenced().then(refuse)
     }
 }
 
@@ -171,7 +171,7 @@ impl StateGuard {
         if matches!(outcome, ResetOutcome::Done { .. }) {
             let mut cause = self.health.0.cause.lock();
             *cause = None;
-            self.health.0.is_damaged.store(false, Ordering::Release);
+            self.health.0.is_fenced.store(false, Ordering::Release);
         }
         outcome
     }

@@ -151,7 +151,7 @@ impl StateWorker {
     /// # Errors
     /// Fails if the state is suspended or damaged, or if the state machine fails.
     pub fn pin(&mut self) -> Result<Option<StateView>, StorageError> {
-        if self.suspension.is_some() || self.health().is_some_and(StateHealth::is_damaged) {
+        if self.suspension.is_some() || self.health().is_some_and(StateHealth::is_fenced) {
             return Err(StorageError::Stopped("the state is suspended or damaged".to_owned()));
         }
         if self.machine.kind() == MachineKind::Custom || self.machine.external().is_some() {

@@ -331,7 +331,7 @@ impl IncomingData for Handle {
         Ok(())
     }
 
-    fn discard(&self) -> Result<()> {
+    fn abort(&self) -> Result<()> {
         self.read().kv.with_group(|shared, group| shared.discard_incoming(group))
     }
 

@@ -44,7 +44,7 @@ pub trait IncomingData: Send + Sync {
     fn switch(&self, applied: Index) -> Result<()>;
 
     /// Deletes the new data.
-    fn discard(&self) -> Result<()>;
+    fn abort(&self) -> Result<()>;
 
     /// Estimates the space that deleting the current data and its damaged copies would free.
     fn disposable_bytes(&self) -> Result<u64>;

@@ -99,7 +99,7 @@ struct Receiving {
 impl Drop for Receiving {
     fn drop(&mut self) {
         // After the switch there is nothing to discard, and before it the caller has a better error.
-        let _ = self.kv.roles().incoming.map(IncomingData::discard);
+        let _ = self.kv.roles().incoming.map(IncomingData::abort);
     }
 }
 

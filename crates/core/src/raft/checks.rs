@@ -3,7 +3,6 @@
 use super::{Raft, RoleState};
 
 /// Current usage of each limited resource.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Largest number of `AppendEntries` in flight to any one peer.
@@ -26,7 +25,6 @@ pub struct Usage {
 
 impl Raft {
     /// Returns the current usage of each limited resource.
-    #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let usage = Usage {
             applying_bytes: self.applying.outstanding_bytes,
@@ -53,7 +51,6 @@ impl Raft {
 
     /// Returns whether a full recomputation would produce no further outputs, which shows that no input was
     /// accidentally ignored. This is slow, because it works on a copy of the state.
-    #[doc(hidden)]
     pub fn is_settled(&self) -> bool {
         // Time may have passed since the last computation. It makes a commit notice due, and can abort a membership
         // change.

@@ -92,7 +92,6 @@ impl Raft {
     }
 
     /// Returns whether this leader holds a lease at `now`. Used by the simulator's checkers.
-    #[doc(hidden)]
     pub fn has_lease_at(&self, now: Time) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         let is_possible = !self.config.lease_duration.is_zero() && !self.is_lease_given_up(leader);

@@ -24,7 +24,6 @@ pub(super) fn quorum_of(config: &Config, membership: &Membership, before: Option
 // Bugs that waste time or bandwidth. The server simulator injects them too, and is built without the feature `bugs`.
 impl Raft {
     /// Injects such a bug. Has no effect without debug assertions.
-    #[doc(hidden)]
     pub fn inject(&mut self, bug: Bug) {
         self.injected = Some(bug);
     }

@@ -31,7 +31,6 @@ pub fn recorded_machine(log: &dyn LogStore, group: GroupId) -> Result<Option<Mac
 }
 
 /// Returns the write that resets a group's side log for a new cluster, and records `machine` as the owner.
-#[doc(hidden)]
 pub fn machine_record(group: GroupId, machine: MachineId) -> LogBatch {
     SideLog { machine: Some(machine), ..SideLog::default() }.batch(group)
 }
@@ -40,7 +39,6 @@ pub fn machine_record(group: GroupId, machine: MachineId) -> LogBatch {
 ///
 /// # Errors
 /// Fails if the log cannot be read.
-#[doc(hidden)]
 pub fn has_tombstone(log: &dyn LogStore, group: GroupId) -> Result<bool, StorageError> {
     Ok(SideLog::read(log, group)?.deletion.is_some())
 }

@@ -91,7 +91,6 @@ impl Group {
 
     /// Returns whether the durable log holds a matching command that is not applied yet, and may not be committed.
     /// Returns `true` if that part of the log cannot be read.
-    #[doc(hidden)]
     pub async fn has_unapplied(&self, matches: fn(&[u8]) -> bool) -> bool {
         let status = self.raft_status();
         let mut reader = self.reader(status.applied_index.next());

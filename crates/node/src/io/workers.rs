@@ -149,7 +149,7 @@ impl StateRunner {
         };
         match work {
             Work::Done(completion) => {
-                self.has_failed |= matches!(completion, Completion::Failed { .. }) && !self.is_damaged();
+                self.has_failed |= matches!(completion, Completion::Failed { .. }) && !self.is_fenced();
                 Some(completion)
             }
             Work::Snapshot(job) => {
@@ -161,8 +161,8 @@ impl StateRunner {
     }
 
     /// Returns whether the state is waiting to be rebuilt. The worker refuses all other work until then.
-    fn is_damaged(&self) -> bool {
-        self.worker.health().is_some_and(StateHealth::is_damaged)
+    fn is_fenced(&self) -> bool {
+        self.worker.health().is_some_and(StateHealth::is_fenced)
     }
 
     /// Passes a query to an external state. An error only affects the caller, because a query changes nothing.
@@ -192,7 +192,7 @@ impl Worker<StateWork> for StateRunner {
     /// Flushes the state, so that the next start has fewer entries to replay.
     fn finish(&mut self) {
         let is_unusable =
-            self.has_failed || self.is_damaged() || self.worker.suspension().is_some() || self.inbox.has_crashed();
+            self.has_failed || self.is_fenced() || self.worker.suspension().is_some() || self.inbox.has_crashed();
         let holds_keys = self.holds_keys();
         let machine = self.worker.machine();
         if is_unusable || !machine.is_durable() {

@@ -160,6 +160,7 @@ impl Replica {
             }
             match outcome {
                 Forwarded::NotLeader => returned.push_back(sent),
+                // No command has index 0, so the leader uses it to report this rejection.
                 Forwarded::Applied { index: Index::ZERO, .. } => {
                     self.complete_forward(&sent, Err(RequestError::LowSpace))
                 }

@@ -1,4 +1,5 @@
-//! Rebuilding a damaged state while the replica keeps running (C31).
+//! Rebuilding a state that is damaged (C31), or was given up to make room (C35), while the replica keeps running. The
+//! worker's half is in `state_health.rs`.
 //!
 //! The replica stops serving, has the worker set the state aside, and then catches up like a node that has lost its
 //! state: from its own snapshot and log, or from the leader's snapshot.
@@ -49,7 +50,7 @@ enum Phase {
     /// The worker is replacing the state.
     Resetting,
     /// The new state has not reached `required` yet.
-    CatchingUp { required: Index, give_up_at: Time },
+    CatchingUp { required: Index, fail_at: Time },
 }
 
 impl Rebuilding {
@@ -63,7 +64,7 @@ impl Replica {
     /// Lets the replica rebuild a damaged state instead of stopping. `health` comes from
     /// [`StateWorker::health`](crate::StateWorker::health).
     ///
-    /// The driver must then keep passing effects to the worker after a failure for which [`StateHealth::is_damaged`]
+    /// The driver must then keep passing effects to the worker after a failure for which [`StateHealth::is_fenced`]
     /// returns `true`. It must drop a [`SnapshotJob`](crate::SnapshotJob) only after delivering the job's completion.
     pub fn set_state_health(&mut self, health: Option<StateHealth>) {
         self.rebuilding.health = health;
@@ -99,7 +100,7 @@ impl Replica {
     /// replica.
     pub fn survives(&self, completion: &Completion) -> bool {
         matches!(completion, Completion::Failed { is_log: false, is_damage: true, .. })
-            && (self.is_state_abandoned() || self.rebuilding.health.as_ref().is_some_and(StateHealth::is_damaged))
+            && (self.is_state_abandoned() || self.rebuilding.health.as_ref().is_some_and(StateHealth::is_fenced))
     }
 
     /// Returns whether a completion belongs to a state that was abandoned in the meantime.
@@ -136,7 +137,7 @@ impl Replica {
         self.reject_reads(&RequestError::Rejected(self.redirection()));
         self.fail_snapshot_requests(&RequestError::Rejected(RejectReason::Busy));
         if self.rebuilding.attempts > ATTEMPTS_MAX {
-            return self.give_up(&format!(
+            return self.fail_rebuild(&format!(
                 "it was already rebuilt {ATTEMPTS_MAX} times in a row; check the disk and memory, then replace this node"
             ));
         }
@@ -197,7 +198,7 @@ impl Replica {
                 self.applying = Applying::new(applied);
                 self.compaction.restart(snapshot);
                 self.note_applied(applied);
-                self.rebuilding.phase = Phase::CatchingUp { required, give_up_at: self.patience() };
+                self.rebuilding.phase = Phase::CatchingUp { required, fail_at: self.patience() };
             }
             ResetOutcome::Refused(why) => {
                 let next_step = if self.has_other_voters() {
@@ -205,7 +206,7 @@ impl Replica {
                 } else {
                     "restore a backup"
                 };
-                self.give_up(&format!("{why}; if that cannot be fixed, {next_step}"));
+                self.fail_rebuild(&format!("{why}; if that cannot be fixed, {next_step}"));
             }
             ResetOutcome::Busy => {
                 let reset_at = self.now.plus(self.options.raft.heartbeat_interval);
@@ -216,7 +217,7 @@ impl Replica {
 
     /// Stops the replica if it has waited too long for a snapshot that no peer can provide.
     pub(super) fn check_rebuild(&mut self) {
-        let Phase::CatchingUp { required, give_up_at } = self.rebuilding.phase else { return };
+        let Phase::CatchingUp { required, fail_at } = self.rebuilding.phase else { return };
         let healthy_after = self.options.raft.election_timeout_max.saturating_mul(HEALTHY_TIMEOUTS);
         let is_following = self.raft.leader().is_some() && !self.raft.is_leader();
         let has_healthy_leader = is_following && self.now.since(self.times.leader_changed_at) >= healthy_after;
@@ -224,9 +225,9 @@ impl Replica {
             || self.receiving.is_installing()
             || self.submitted_index() >= self.raft.base_index();
         if has_healthy_leader || is_progressing || self.rebuilding.is_given_up {
-            self.rebuilding.phase = Phase::CatchingUp { required, give_up_at: self.patience() };
-        } else if self.now >= give_up_at {
-            self.give_up(
+            self.rebuilding.phase = Phase::CatchingUp { required, fail_at: self.patience() };
+        } else if self.now >= fail_at {
+            self.fail_rebuild(
                 "it was set aside, but no healthy peer has sent a snapshot; start the other members and then this node, or restore a backup",
             );
         }
@@ -237,7 +238,7 @@ impl Replica {
     pub(super) fn rebuild_deadline(&self) -> Option<Time> {
         match self.rebuilding.phase {
             Phase::Draining { reset_at } if !self.receiving.is_storing() => Some(reset_at),
-            Phase::CatchingUp { give_up_at, .. } => Some(give_up_at),
+            Phase::CatchingUp { fail_at, .. } => Some(fail_at),
             _ => None,
         }
     }
@@ -250,7 +251,7 @@ impl Replica {
         self.raft.membership_at(Index::MAX).1.voters().any(|voter| voter != self.options.raft.id)
     }
 
-    fn give_up(&mut self, why: &str) {
+    fn fail_rebuild(&mut self, why: &str) {
         let reason = Fatal::StateDamaged;
         self.stop(Some(reason), format!("{reason} ({}): {why}", self.rebuilding.damage));
     }

@@ -247,7 +247,7 @@ impl Replica {
     /// Checks that a majority has room for a command that this leader is about to append, and charges the command.
     pub(super) fn admit_to_disk(&mut self, command: &[u8]) -> Result<(), RequestError> {
         let Some(classify) = self.reserve.classify.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
-        let room = self.quorum_room();
+        let room = self.admission_room();
         let bytes = command.len() as u64;
         let position = self.reserve.position.max(self.compaction.log.appended());
         for (growth, Allowance { bytes: left, limit }) in [(Growth::Any, room.growth), (Growth::Small, room.margin)] {
@@ -261,7 +261,8 @@ impl Replica {
         Ok(())
     }
 
-    fn quorum_room(&mut self) -> Room {
+    /// Returns the room of the best majority, among the active voters if they form one.
+    fn admission_room(&mut self) -> Room {
         if let Some((room, _)) = self.reserve.quorum.filter(|(_, at)| self.now.since(*at) < QUORUM_AGE_MAX) {
             return room;
         }

@@ -54,6 +54,6 @@ impl Running {
     /// Returns whether the state machine has suspended its replica, or has reported damage and was not reset yet. Its
     /// contents mean nothing then.
     pub(super) fn is_state_damaged(&self) -> bool {
-        self.state.health().is_some_and(StateHealth::is_damaged) || self.state.suspension().is_some()
+        self.state.health().is_some_and(StateHealth::is_fenced) || self.state.suspension().is_some()
     }
 }

@@ -145,8 +145,8 @@ impl IncomingData for FaultyKv {
         self.faults.operate(Op::KvWrite, 0, || self.incoming()?.switch(applied))
     }
 
-    fn discard(&self) -> Result<()> {
-        self.incoming()?.discard()
+    fn abort(&self) -> Result<()> {
+        self.incoming()?.abort()
     }
 
     fn disposable_bytes(&self) -> Result<u64> {
