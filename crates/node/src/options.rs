@@ -275,8 +275,8 @@ pub struct StartOptions {
     /// Tells whether the cluster has users. While it does, a node needs a peer certificate to add itself. The `coracle`
     /// crate sets it. Default: none.
     pub users: Option<UserSource>,
-    /// Rejects the bytes that the state machine would not accept as a command, with the reason. The `coracle` crate sets
-    /// it for typed state machines. Default: none.
+    /// Rejects the bytes that the state machine would not accept as a command, with the reason. The `coracle` crate
+    /// sets it for typed state machines. Default: none.
     pub command_check: Option<CommandCheck>,
 }
 
