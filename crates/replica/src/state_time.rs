@@ -104,7 +104,8 @@ impl StateTime {
         self.0.is_overdue.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the state machine has failed because of [the application](coracle_storage::StorageError::Application).
+    /// Returns whether the state machine has failed because of
+    /// [the application](coracle_storage::StorageError::Application).
     pub fn has_application_failed(&self) -> bool {
         self.application_failure().is_some()
     }
