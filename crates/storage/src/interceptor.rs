@@ -74,8 +74,8 @@ pub trait Interceptor: Send {
 
     /// Returns whether a snapshot may stream directly into `inner`, which bypasses [`Interceptor::install`].
     ///
-    /// Keep `false` if you override `install`, or change the contents of snapshots. The key-value store on `file:` storage
-    /// then needs disk space for a snapshot file beside its data, and cannot recover from a full disk by itself.
+    /// Keep `false` if you override `install`, or change the contents of snapshots. The key-value store on `file:`
+    /// storage then needs disk space for a snapshot file beside its data, and cannot recover from a full disk.
     fn allows_streamed_snapshots(&self) -> bool {
         false
     }

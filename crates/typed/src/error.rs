@@ -17,7 +17,8 @@ pub enum TypedError {
         /// The node's state machine.
         found: &'static str,
     },
-    /// No leader or quorum accepted the request before the timeout. Check that a majority of nodes is running and has disk space.
+    /// No leader or quorum accepted the request before the timeout. Check that a majority of nodes is running and
+    /// has disk space.
     #[error("unavailable: {0}")]
     Unavailable(String),
     /// The command may have taken effect, or may still do so, but at most once. Proposing it again creates a new

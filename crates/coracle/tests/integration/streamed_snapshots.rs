@@ -132,6 +132,8 @@ fn c35_given_up_state_keeps_its_users_across_a_restart() {
     let entries = EntryBatch::new(Index(3), Term(1), [Entry::command(encode_user_command(&user))]);
     machine.apply(&[entries], &mut Vec::new()).unwrap();
     machine.comparisons().attach(NodeId(1), 1);
+    // Housekeeping ends a shortage if the state has advanced since its last step.
+    machine.maintain().unwrap();
     store.roles().volume.unwrap().set_reserve(u64::MAX);
     assert!(machine.receiver().begin(&meta, u64::MAX).is_err());
     let mut request = RoomRequest::new(machine.comparisons());
