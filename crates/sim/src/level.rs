@@ -49,6 +49,8 @@ use crate::{
 
 /// Number of counters, and of registers.
 const KEYS: usize = 3;
+/// A key that no client writes or reads, so that only a comparison can notice it.
+pub(crate) const STRAY_KEY: &[u8] = b"bogus";
 
 /// Key-value clients with sessions. Each client retries a write with the same sequence number until it gets a response.
 pub struct LevelWorkload {

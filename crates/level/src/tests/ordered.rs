@@ -257,7 +257,8 @@ async fn c22_write_in_an_expired_session_is_not_resent_in_a_new_one() {
     let network = Network::new(0, 9);
     let [writer] = network.writers();
     assert_eq!(increment(&writer, &["n"]).await, [Ok(1)]);
-    network.close_session(SessionId(1)).await.unwrap();
-    assert_eq!(increment(&writer, &["n"]).await, [Err(Error::SessionExpired(SessionId(1)))]);
+    // The first entry sets the format, and the second opens the session.
+    network.close_session(SessionId(2)).await.unwrap();
+    assert_eq!(increment(&writer, &["n"]).await, [Err(Error::SessionExpired(SessionId(2)))]);
     assert_eq!(increment(&writer, &["n"]).await, [Ok(2)]);
 }

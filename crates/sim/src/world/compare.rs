@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// ID of the first request of a comparer, between those of the clients and those of the operator.
 const FIRST_REQUEST: u64 = 1 << 58;
-/// Row of a key that no client writes or reads, so that only a comparison can notice it.
+/// Row of [`STRAY_KEY`](crate::level::STRAY_KEY).
 const STRAY_ROW: &[u8] = b"dbogus";
 
 /// The comparers of all nodes, and the progress of the deliberate divergence.

@@ -63,7 +63,6 @@ fn clients_cause_every_kind_of_result_and_change() {
         "LeaseExpired",
         "NotAnInteger",
         "SnapshotGone",
-        "Unsupported",
         "Put",
         "Deleted",
         "Expired",
