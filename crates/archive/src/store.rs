@@ -69,7 +69,7 @@ pub trait ObjectStore: Debug + Send + Sync + 'static {
     }
 }
 
-/// The error for an object in a cold storage class, such as Glacier. Wrap it with [`io::Error::other`].
+/// The error for an object in a cold storage class, such as Glacier. Wrap it with `io::Error::other`.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the object is in a cold storage class")]
 pub struct ColdObject;

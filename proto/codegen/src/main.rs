@@ -15,7 +15,7 @@ struct Interface {
     /// File of the encoded descriptors, for interfaces with reflection.
     descriptors: Option<&'static str>,
     protos: &'static [&'static str],
-    /// Files whose oneofs are `#[non_exhaustive]`, apart from [`EXHAUSTIVE`].
+    /// Files whose oneofs are `#[non_exhaustive]`.
     open: &'static [&'static str],
     /// Packages for which only the messages are generated, each as a module. If there are none, the package is
     /// `coracle.v1`, with its clients and servers.
