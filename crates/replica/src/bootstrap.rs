@@ -151,7 +151,7 @@ pub enum FoundingRefusal {
     },
     /// The node's data is below [`FORMAT_MIN`](coracle_core::FORMAT_MIN), and a running member keeps it there.
     #[error(
-        "cannot upgrade one node at a time from cluster format {format}: member {member} runs 0.1.2 or older, or holds a format below {}; upgrade all nodes to 0.1.4 first and let the cluster switch, or take a backup, stop all nodes and start them with this version",
+        "cannot upgrade one node at a time from cluster format {format}: member {member} runs 0.1.2 or older, or holds a format below {}; upgrade all nodes to 0.1.4 first, remove such a hold and let the cluster switch, or take a backup, stop all nodes and start them with this version",
         coracle_core::FORMAT_MIN
     )]
     OldMember {

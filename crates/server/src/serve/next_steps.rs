@@ -303,7 +303,7 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
             vec!["coracle members".to_owned()],
         ),
         FoundingRefusal::OldMember { .. } => (
-            "Start this node with 0.1.4 or its previous version, and check the cluster format:".to_owned(),
+            "Start this node with 0.1.4, and check the cluster format:".to_owned(),
             vec!["coracle status".to_owned()],
         ),
         FoundingRefusal::Wiped { member } => wiped(args, *member),
