@@ -96,7 +96,12 @@ impl World {
         let rebuilt = comparison.replicas.iter().find(|replica| replica.standing == Standing::Rebuilds);
         let is_false = match diverged {
             None => !comparison.suspects.is_empty(),
-            Some(node) => !has_spread && rebuilt.is_some_and(|rebuilt| rebuilt.id != self.nodes[node].id.0),
+            Some(node) => {
+                let id = self.nodes[node].id.0;
+                // A replica that has since become the only voter is the majority, and the learners follow it.
+                let is_only_voter = comparison.replicas.iter().all(|replica| replica.is_voter == (replica.id == id));
+                !has_spread && !is_only_voter && rebuilt.is_some_and(|rebuilt| rebuilt.id != id)
+            }
         };
         if is_false {
             let what = format!("a comparison blames a replica that the simulator has not damaged: {comparison:?}");
