@@ -216,6 +216,8 @@ async fn c02_recovered_node_runs_beside_the_survivors_of_its_former_cluster() {
         let site = Site::new();
         let mut nodes = build_all((1..=3).map(|number| site.node(number).peers(list(3))).collect()).await;
         nodes[0].db().put("trial", "1").await.unwrap();
+        // The other two nodes may have committed the write before this one has stored it.
+        nodes[0].read_barrier().await.unwrap();
         let survivor = nodes.remove(1);
         for node in nodes {
             node.shutdown().await;
