@@ -32,7 +32,7 @@ pub(crate) struct PreparedGroup {
     space: Arc<Space>,
 }
 
-/// Where a group runs.
+/// The process in which a group runs.
 pub(crate) enum Place<'a> {
     /// In a process of its own.
     Alone(Box<OwnProcess>),
@@ -55,7 +55,7 @@ pub(crate) struct OwnProcess {
     pub(crate) beside: Option<PreparedStore>,
 }
 
-/// A group's start in its place, and what the later steps need from there.
+/// A group's pending start, with the settings that it inherits from its process.
 struct Starting {
     group: BoxFuture<'static, Result<Group, StartError>>,
     transport_options: TransportOptions,

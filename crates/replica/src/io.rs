@@ -360,7 +360,7 @@ pub enum StateEffect {
     },
 }
 
-/// What a new state can be restored from.
+/// The sources from which a new state can be restored.
 #[derive(Debug)]
 pub struct Reset {
     /// Applied indexes from which the local log can continue.

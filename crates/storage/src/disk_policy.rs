@@ -34,7 +34,7 @@ pub struct DiskMeasurement {
     pub state: u64,
 }
 
-/// How much a command may add to the state, judging by the command alone.
+/// The amount that a command may add to the state, judging by the command alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Growth {
     /// Nothing, so the command is never rejected for lack of space.

@@ -63,8 +63,8 @@ pub type Page = Vec<(Bytes, Bytes)>;
 /// returns `false` to leave the key unchanged.
 pub type MakeValue<'a> = dyn FnMut(Option<&[u8]>, &mut Vec<u8>) -> bool + 'a;
 
-/// How much of each value a read needs. A store that keeps large values apart from their keys can avoid reading them.
-/// It may always pass more, and passing all of a value that it has read anyway can save a second read.
+/// The part of each value that a read needs. A store that keeps large values apart from their keys can avoid reading
+/// them. It may always pass more, and passing all of a value that it has read anyway can save a second read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
     /// Nothing, so the value may appear empty.
