@@ -1,7 +1,7 @@
 //! `cargo xtask bench process`: three nodes in one process, compared with openraft in the same run.
 //!
-//! Network, store and state machine are in memory, so that only the software between a client's call and its result is
-//! measured. Each client is a task that proposes 100 bytes to the leader, waits for the result, and repeats.
+//! Each client is a task that proposes 100 bytes to the leader, waits for the result, and repeats. With network and log
+//! in memory, only the software between a call and its result is measured. Every run ends by checking the replicas.
 
 #[cfg(feature = "typed")]
 mod built;
@@ -13,6 +13,8 @@ mod keys;
 mod openraft;
 mod ours;
 mod table;
+#[cfg(any(feature = "peers", feature = "typed"))]
+mod tally;
 #[cfg(feature = "typed")]
 mod typed;
 
@@ -27,7 +29,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
+use clap::ValueEnum;
 use cpu_time::ProcessTime;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -39,7 +41,7 @@ use self::openraft::OpenRaft;
 #[cfg(feature = "typed")]
 use self::typed::{AtMostOnce, BuilderDefault, Inline, OwnThread, TypedNodes};
 use self::{ours::Ours, table::Row};
-use crate::{counting, machine, measure::Spread, payload};
+use crate::{counting, machine, measure::Spread};
 
 /// Reason for which a run failed.
 pub type Failure = Box<dyn Error + Send + Sync>;
@@ -47,6 +49,7 @@ pub type Failure = Box<dyn Error + Send + Sync>;
 /// Settings that are the same for all implementations.
 #[derive(Clone, Copy, Debug)]
 struct Settings {
+    medium: Medium,
     heartbeat: Duration,
     election_timeout: (Duration, Duration),
     /// Number of entries after which a snapshot is taken and the log is compacted.
@@ -55,8 +58,35 @@ struct Settings {
     entries_kept: u64,
 }
 
-/// Coracle's defaults.
+/// The network and the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Medium {
+    /// Both are in memory.
+    Memory,
+    /// TCP on the loopback interface, and synced files in the temporary folder.
+    Disk,
+}
+
+impl Medium {
+    fn describe(self) -> &'static str {
+        match self {
+            Medium::Memory => "In memory",
+            Medium::Disk => "TCP and synced files",
+        }
+    }
+
+    /// Returns the implementations, in the order of the table.
+    fn kinds(self) -> &'static [Kind] {
+        match self {
+            Medium::Memory => MEMORY_KINDS,
+            Medium::Disk => DISK_KINDS,
+        }
+    }
+}
+
+/// Coracle's defaults, in memory.
 const SETTINGS: Settings = Settings {
+    medium: Medium::Memory,
     heartbeat: Duration::from_millis(100),
     election_timeout: (Duration::from_millis(500), Duration::from_secs(1)),
     snapshot_every: 100_000,
@@ -66,19 +96,19 @@ const SETTINGS: Settings = Settings {
 /// An implementation with three nodes and a leader.
 trait Subject: Sized + Send + 'static {
     /// Handle of a client.
-    type Client: Send + Sync + 'static;
+    type Client: Send + 'static;
 
     /// Starts the nodes, and waits for a leader.
     fn start(settings: &Settings) -> impl Future<Output = Result<Self, Failure>> + Send;
 
-    /// Creates a client for the leader.
-    fn client(&self) -> Self::Client;
+    /// Creates the client with this number, for the leader.
+    fn client(&self, number: usize) -> Self::Client;
 
-    /// Sends a request, and waits for its answer. A command is committed and applied by then.
-    fn request(client: &Self::Client, command: Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
+    /// Sends a request, and checks its answer. A command is committed and applied by then.
+    fn request(client: &mut Self::Client) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Stops the nodes.
-    fn stop(self) -> impl Future<Output = ()> + Send;
+    /// Checks the replicas against the number of requests that each client has sent, and stops the nodes.
+    fn finish(self, sent: &[u64]) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
 /// Number of threads for the clients, and for the nodes that share their runtime.
@@ -100,8 +130,8 @@ impl Threads {
 
     fn describe(self) -> &'static str {
         match self {
-            Threads::One => "One runtime thread",
-            Threads::Two => "Two runtime threads",
+            Threads::One => "one runtime thread",
+            Threads::Two => "two runtime threads",
         }
     }
 }
@@ -110,8 +140,8 @@ impl Threads {
 #[derive(Clone, Copy, Debug)]
 struct Kind {
     name: &'static str,
-    time: fn(&Plan, Threads, usize) -> Result<Run, Failure>,
-    count: fn(&Runtime, usize, usize) -> Result<Counted, Failure>,
+    time: fn(&Plan, Load) -> Result<Run, Failure>,
+    count: fn(&Runtime, &Settings, usize, usize) -> Result<Counted, Failure>,
 }
 
 impl Kind {
@@ -120,9 +150,16 @@ impl Kind {
     }
 }
 
-/// All implementations, in the order of the table.
-const KINDS: &[Kind] = &[
-    Kind::of::<Ours>(table::OURS),
+/// One part of a table.
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    settings: Settings,
+    threads: Threads,
+    clients: usize,
+}
+
+const MEMORY_KINDS: &[Kind] = &[
+    Kind::of::<Ours>("coracle, untyped"),
     #[cfg(feature = "typed")]
     Kind::of::<TypedNodes<AtMostOnce>>("coracle, typed, inline, no sessions"),
     #[cfg(feature = "typed")]
@@ -135,15 +172,25 @@ const KINDS: &[Kind] = &[
     Kind::of::<OpenRaft>("openraft 0.10"),
 ];
 
-/// Three in-memory nodes in one process, compared with openraft: throughput, CPU time, latency and allocations.
+const DISK_KINDS: &[Kind] = &[
+    #[cfg(feature = "typed")]
+    Kind::of::<TypedNodes<BuilderDefault>>("coracle, typed, default"),
+    #[cfg(feature = "peers")]
+    Kind::of::<OpenRaft>("openraft 0.10"),
+];
+
+/// Three nodes in one process, compared with openraft: throughput, CPU time, latency and allocations.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Do one short run, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only Coracle's untyped API (useful for profiling).
+    /// Measure only the implementations whose name contains one of these texts (useful for profiling).
+    #[arg(long, value_name = "TEXT")]
+    only: Vec<String>,
+    /// Network and log [default: memory, then disk].
     #[arg(long)]
-    alone: bool,
+    medium: Option<Medium>,
     /// Number of clients [default: 1, then 64, then 1024].
     // Coracle refuses proposals if more than this wait at a time.
     #[arg(long, value_parser = crate::number::<65_536>)]
@@ -159,7 +206,8 @@ pub struct Options {
 /// Settings of a benchmark run.
 #[derive(Debug)]
 struct Plan {
-    kinds: &'static [Kind],
+    only: Vec<String>,
+    media: Vec<Medium>,
     threads: Vec<Threads>,
     clients: Vec<usize>,
     runs: usize,
@@ -170,11 +218,12 @@ struct Plan {
 
 impl From<Options> for Plan {
     fn from(options: Options) -> Plan {
-        let Options { quick, alone, clients, threads, runs } = options;
+        let Options { quick, only, medium, clients, threads, runs } = options;
         let (usual_runs, counted_operations) = if quick { (1, 10_000) } else { (7, 50_000) };
         let (warm_up, duration) = if quick { (50, 200) } else { (300, 1000) };
         Plan {
-            kinds: if alone { &KINDS[..1] } else { KINDS },
+            only,
+            media: medium.map_or_else(|| Medium::value_variants().to_vec(), |medium| vec![medium]),
             threads: match threads {
                 None => vec![Threads::One, Threads::Two],
                 Some(1) => vec![Threads::One],
@@ -186,6 +235,13 @@ impl From<Options> for Plan {
             duration: Duration::from_millis(duration),
             counted_operations,
         }
+    }
+}
+
+impl Plan {
+    fn kinds(&self, medium: Medium) -> Vec<Kind> {
+        let is_wanted = |kind: &Kind| self.only.is_empty() || self.only.iter().any(|text| kind.name.contains(text));
+        medium.kinds().iter().copied().filter(is_wanted).collect()
     }
 }
 
@@ -211,49 +267,57 @@ pub struct Counted {
     pub bytes: f64,
 }
 
-/// Runs the benchmark and prints a table for each number of threads.
+/// Runs the benchmark and prints a table for each medium and number of threads.
 ///
 /// # Errors
 /// If the nodes cannot be started, or the output cannot be written.
 pub fn run(options: Options) -> io::Result<()> {
     let plan = &Plan::from(options);
     let mut out = io::stdout();
-    writeln!(
-        out,
-        "Three nodes in one process, with in-memory network, store and state machine, and 100-byte commands."
-    )?;
+    writeln!(out, "Three nodes in one process, with a state machine in memory, and 100-byte commands.")?;
     writeln!(out, "Each client is a task that sends the leader one proposal at a time.")?;
     let load = machine::load().map_or_else(String::new, |load| format!(", load average {load}"));
     let (machine, Plan { runs, duration, .. }) = (machine::describe(), plan);
     writeln!(out, "{machine}{load}. {runs} alternating runs of {duration:?} each, medians.\n")?;
     let mut progress = Progress::new(plan);
-    for &threads in &plan.threads {
-        let mut rows = Vec::new();
-        for &clients in &plan.clients {
-            rows.extend(load_rows(plan, threads, clients, &mut progress).map_err(io::Error::other)?);
+    for &medium in &plan.media {
+        for &threads in &plan.threads {
+            let mut rows = Vec::new();
+            for &clients in &plan.clients {
+                let load = Load { settings: Settings { medium, ..SETTINGS }, threads, clients };
+                rows.extend(load_rows(plan, load, &mut progress).map_err(io::Error::other)?);
+            }
+            progress.clear()?;
+            writeln!(out, "{}, {}:\n\n{}", medium.describe(), threads.describe(), table::render(&rows))?;
         }
-        progress.clear()?;
-        writeln!(out, "{}:\n\n{}", threads.describe(), table::render(&rows))?;
     }
     Ok(())
 }
 
 /// Measures one load on all implementations. Their runs alternate, so that other load on the machine affects all of
 /// them.
-fn load_rows(plan: &Plan, threads: Threads, clients: usize, progress: &mut Progress) -> Result<Vec<Row>, Failure> {
+fn load_rows(plan: &Plan, load: Load, progress: &mut Progress) -> Result<Vec<Row>, Failure> {
+    let Load { settings, threads, clients } = load;
+    let kinds = plan.kinds(settings.medium);
+    // A lone client on a disk would need half a minute.
+    let operations = if settings.medium == Medium::Disk {
+        plan.counted_operations.min(clients * 1000)
+    } else {
+        plan.counted_operations
+    };
     let mut counted = Vec::new();
-    for kind in plan.kinds {
+    for kind in &kinds {
         progress.step(kind.name, clients)?;
-        counted.push((kind.count)(&threads.runtime()?, clients, plan.counted_operations)?);
+        counted.push((kind.count)(&threads.runtime()?, &settings, clients, operations)?);
     }
-    let mut timed = vec![Vec::new(); plan.kinds.len()];
+    let mut timed = vec![Vec::new(); kinds.len()];
     for _ in 0..plan.runs {
-        for (kind, timed) in plan.kinds.iter().zip(&mut timed) {
+        for (kind, timed) in kinds.iter().zip(&mut timed) {
             progress.step(kind.name, clients)?;
-            timed.push((kind.time)(plan, threads, clients)?);
+            timed.push((kind.time)(plan, load)?);
         }
     }
-    let rows = plan.kinds.iter().zip(timed).zip(counted).map(|((kind, runs), counted)| {
+    let rows = kinds.iter().zip(timed).zip(counted).map(|((kind, runs), counted)| {
         let spread = |of: fn(&Run) -> f64| Spread::new(runs.iter().map(of));
         let (throughput, cpu) = (spread(|run| run.throughput), spread(|run| run.cpu));
         Row {
@@ -277,41 +341,38 @@ const OVER: u8 = 2;
 /// Number of operations for each measured latency. Reading the clock more often would distort the result.
 const SAMPLED: u64 = 8;
 
-/// Maximum number of refused proposals of a client. With more, the run fails.
-const REFUSED_MAX: u64 = 100_000;
-
 /// Results of a client.
 #[derive(Default)]
 struct Done {
+    /// Number of requests, including those outside the measured phase.
+    sent: u64,
     operations: u64,
-    /// Number of refused proposals, after the leader has changed.
-    refused: u64,
     /// Latencies in nanoseconds.
     latencies: Vec<u64>,
 }
 
 /// Measures one run on new nodes, so that earlier runs have no influence.
-fn time<S: Subject>(plan: &Plan, threads: Threads, clients: usize) -> Result<Run, Failure> {
-    threads.runtime()?.block_on(time_clients::<S>(plan, clients))
+fn time<S: Subject>(plan: &Plan, load: Load) -> Result<Run, Failure> {
+    load.threads.runtime()?.block_on(time_clients::<S>(plan, load))
 }
 
-async fn time_clients<S: Subject>(plan: &Plan, clients: usize) -> Result<Run, Failure> {
-    let subject = S::start(&SETTINGS).await?;
+async fn time_clients<S: Subject>(plan: &Plan, load: Load) -> Result<Run, Failure> {
+    let subject = S::start(&load.settings).await?;
     let phase = Arc::new(AtomicU8::new(WARMING_UP));
-    let mut tasks = JoinSet::new();
-    for _ in 0..clients {
-        let (client, phase) = (subject.client(), phase.clone());
-        tasks.spawn(async move { run_client::<S>(&client, &phase).await });
-    }
+    let start_client = |number| tokio::spawn(run_client::<S>(subject.client(number), phase.clone()));
+    let tasks: Vec<_> = (0..load.clients).map(start_client).collect();
     tokio::time::sleep(plan.warm_up).await;
     let (start, cpu) = (Instant::now(), ProcessTime::now());
     phase.store(MEASURED, Relaxed);
     tokio::time::sleep(plan.duration).await;
     phase.store(OVER, Relaxed);
     let (took, cpu) = (start.elapsed(), cpu.elapsed());
-    let done: Result<Vec<Done>, Failure> = tasks.join_all().await.into_iter().collect();
-    subject.stop().await;
-    Ok(summary(done?, took, cpu))
+    let mut done = Vec::new();
+    for task in tasks {
+        done.push(task.await??);
+    }
+    subject.finish(&done.iter().map(|done| done.sent).collect::<Vec<_>>()).await?;
+    Ok(summary(done, took, cpu))
 }
 
 fn summary(done: Vec<Done>, took: Duration, cpu: Duration) -> Run {
@@ -329,52 +390,55 @@ fn summary(done: Vec<Done>, took: Duration, cpu: Duration) -> Run {
 }
 
 /// Runs a client until the end of the run.
-async fn run_client<S: Subject>(client: &S::Client, phase: &AtomicU8) -> Result<Done, Failure> {
-    let (command, mut done) = (payload(), Done::default());
+async fn run_client<S: Subject>(mut client: S::Client, phase: Arc<AtomicU8>) -> Result<Done, Failure> {
+    let mut done = Done::default();
     loop {
         let now = phase.load(Relaxed);
         if now == OVER {
             return Ok(done);
         }
         let start = (now == MEASURED && done.operations % SAMPLED == 0).then(Instant::now);
-        match S::request(client, command.clone()).await {
-            Ok(()) if now == MEASURED => {
-                done.latencies.extend(start.map(|start| start.elapsed().as_nanos() as u64));
-                done.operations += 1;
-            }
-            Ok(()) => {}
-            Err(error) if done.refused == REFUSED_MAX => return Err(error),
-            Err(_) => {
-                done.refused += 1;
-                tokio::task::yield_now().await;
-            }
+        S::request(&mut client).await?;
+        done.sent += 1;
+        if now == MEASURED {
+            done.latencies.extend(start.map(|start| start.elapsed().as_nanos() as u64));
+            done.operations += 1;
         }
     }
 }
 
 /// Counts the allocations of all nodes and clients for each operation.
-fn count<S: Subject>(runtime: &Runtime, clients: usize, operations: usize) -> Result<Counted, Failure> {
+fn count<S: Subject>(
+    runtime: &Runtime,
+    settings: &Settings,
+    clients: usize,
+    operations: usize,
+) -> Result<Counted, Failure> {
     let each = operations.div_ceil(clients);
-    let subject = runtime.block_on(S::start(&SETTINGS))?;
+    let subject = runtime.block_on(S::start(settings))?;
+    let clients = (0..clients).map(|number| subject.client(number)).collect();
     // Run once without counting, so that all buffers have reached their size.
-    runtime.block_on(request_each(&subject, clients, each))?;
-    let mut written = Ok(());
-    let allocated = counting::count(|| written = runtime.block_on(request_each(&subject, clients, each)));
-    written?;
-    runtime.block_on(subject.stop());
+    let mut clients = runtime.block_on(request_each::<S>(clients, each));
+    let allocated = counting::count(|| {
+        if let Ok(warm) = &mut clients {
+            clients = runtime.block_on(request_each::<S>(std::mem::take(warm), each));
+        }
+    });
+    let clients = clients?.len();
+    runtime.block_on(subject.finish(&vec![2 * each as u64; clients]))?;
     let per_operation = |count: u64| count as f64 / (clients * each) as f64;
     Ok(Counted { allocations: per_operation(allocated.allocations), bytes: per_operation(allocated.bytes) })
 }
 
-async fn request_each<S: Subject>(subject: &S, clients: usize, each: usize) -> Result<(), Failure> {
-    let mut tasks: JoinSet<Result<(), Failure>> = JoinSet::new();
-    for _ in 0..clients {
-        let (client, command) = (subject.client(), payload());
+/// Sends `each` requests from every client, and returns the clients.
+async fn request_each<S: Subject>(clients: Vec<S::Client>, each: usize) -> Result<Vec<S::Client>, Failure> {
+    let mut tasks = JoinSet::new();
+    for mut client in clients {
         tasks.spawn(async move {
             for _ in 0..each {
-                S::request(&client, command.clone()).await?;
+                S::request(&mut client).await?;
             }
-            Ok(())
+            Ok(client)
         });
     }
     tasks.join_all().await.into_iter().collect()
@@ -386,7 +450,7 @@ async fn request_each<S: Subject>(subject: &S, clients: usize, each: usize) -> R
 /// # Errors
 /// If the nodes cannot be started.
 pub fn counted(runtime: &Runtime, clients: usize, operations: usize) -> Result<Counted, Failure> {
-    count::<Ours>(runtime, clients, operations)
+    count::<Ours>(runtime, &SETTINGS, clients, operations)
 }
 
 /// A status line on the terminal.
@@ -398,7 +462,8 @@ struct Progress {
 
 impl Progress {
     fn new(plan: &Plan) -> Progress {
-        let steps = plan.threads.len() * plan.clients.len() * plan.kinds.len() * (plan.runs + 1);
+        let kinds: usize = plan.media.iter().map(|medium| plan.kinds(*medium).len()).sum();
+        let steps = plan.threads.len() * plan.clients.len() * kinds * (plan.runs + 1);
         Progress { done: 0, steps, is_shown: io::stderr().is_terminal() }
     }
 
@@ -428,8 +493,8 @@ mod tests {
 
     #[test]
     fn options_are_converted_to_a_plan() {
-        let plan = plan("--quick --alone --clients 7 --threads 1");
-        assert!(plan.kinds.iter().map(|kind| kind.name).eq([table::OURS]));
+        let plan = plan("--quick --only untyped --clients 7 --threads 1");
+        assert!(plan.kinds(Medium::Memory).iter().map(|kind| kind.name).eq(["coracle, untyped"]));
         assert_eq!((plan.clients, plan.threads, plan.runs), (vec![7], vec![Threads::One], 1));
         for wrong in ["--clients 0", "--clients 65537", "--threads 3"] {
             assert!(crate::parsed::<Options>(wrong).is_err(), "{wrong}");
@@ -440,9 +505,12 @@ mod tests {
     fn short_plan_measures_all_implementations() {
         let plan = Plan { counted_operations: 300, ..plan("--quick") };
         let mut progress = Progress::new(&plan);
-        for threads in [Threads::One, Threads::Two] {
-            let rows = load_rows(&plan, threads, 3, &mut progress).unwrap();
-            assert_eq!(rows.len(), plan.kinds.len());
+        for (medium, threads) in
+            [(Medium::Memory, Threads::One), (Medium::Memory, Threads::Two), (Medium::Disk, Threads::One)]
+        {
+            let load = Load { settings: Settings { medium, ..SETTINGS }, threads, clients: 3 };
+            let rows = load_rows(&plan, load, &mut progress).unwrap();
+            assert_eq!(rows.len(), medium.kinds().len());
             for row in rows {
                 assert!(row.throughput.min > 0.0 && row.p99.median >= row.p50.median, "{row:?}");
             }

@@ -1,24 +1,35 @@
-//! Three in-memory nodes from `Node::builder()`.
+//! Three nodes from `Node::builder()`.
+
+use std::net::{Ipv4Addr, TcpListener};
 
 use coracle::{MemoryNetwork, prelude::*};
+use tempfile::TempDir;
 
-use super::{Failure, Settings, ours::DEADLINE};
+use super::{Failure, Medium, Settings, ours::DEADLINE};
 
-const ADDRESSES: [&str; 3] = ["/memory/1", "/memory/2", "/memory/3"];
-
-/// The nodes, with the leader first.
-pub(super) struct Nodes([Node; 3]);
+pub(super) struct Nodes {
+    /// The nodes, with the leader first.
+    pub(super) all: [Node; 3],
+    _data: TempDir,
+}
 
 impl Nodes {
     /// Starts the nodes, and waits for a leader.
-    pub(super) async fn start(settings: &Settings, configure: fn(Builder) -> Builder) -> Result<Nodes, Failure> {
+    pub(super) async fn start(settings: &Settings, configure: impl Fn(Builder) -> Builder) -> Result<Nodes, Failure> {
         let network = MemoryNetwork::new();
+        let data = TempDir::new()?;
+        let addresses = match settings.medium {
+            Medium::Memory => (1..=3).map(|number| format!("/memory/{number}")).collect(),
+            Medium::Disk => free_addresses()?,
+        };
         let start = |at: usize| {
-            configure(Node::builder())
-                .address(ADDRESSES[at])
-                .peers(ADDRESSES)
-                .network(&network)
-                .storage("memory:")
+            let builder = match settings.medium {
+                Medium::Memory => Node::builder().network(&network).storage("memory:"),
+                Medium::Disk => Node::builder().storage(format!("file:{}/{at}", data.path().display())),
+            };
+            configure(builder)
+                .address(&addresses[at])
+                .peers(&addresses)
                 .heartbeat_interval(settings.heartbeat)
                 .election_timeout(settings.election_timeout.0..=settings.election_timeout.1)
                 .options(|options| {
@@ -27,18 +38,23 @@ impl Nodes {
                 })
                 .build()
         };
-        let mut nodes: [Node; 3] = tokio::try_join!(start(0), start(1), start(2))?.into();
-        let leader = nodes[0].wait_for_leader(DEADLINE).await.ok_or("no leader was elected in time")?;
-        nodes.sort_by_key(|node| node.id() != leader);
-        Ok(Nodes(nodes))
+        let mut all: [Node; 3] = tokio::try_join!(start(0), start(1), start(2))?.into();
+        let leader = all[0].wait_for_leader(DEADLINE).await.ok_or("no leader was elected in time")?;
+        all.sort_by_key(|node| node.id() != leader);
+        Ok(Nodes { all, _data: data })
     }
 
     pub(super) fn leader(&self) -> &Node {
-        &self.0[0]
+        &self.all[0]
     }
 
     pub(super) async fn stop(self) {
-        let [first, second, third] = &self.0;
+        let [first, second, third] = &self.all;
         tokio::join!(first.shutdown(), second.shutdown(), third.shutdown());
     }
+}
+
+fn free_addresses() -> Result<Vec<String>, Failure> {
+    let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<_, _>>()?;
+    listeners.iter().map(|it| Ok(format!("/ip4/127.0.0.1/tcp/{}", it.local_addr()?.port()))).collect()
 }

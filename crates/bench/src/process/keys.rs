@@ -1,6 +1,6 @@
 //! Three nodes of Coracle with the key-value store, on the clients' runtime.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::marker::PhantomData;
 
 use bytes::Bytes;
 use coracle::prelude::*;
@@ -9,50 +9,75 @@ use tokio::runtime::Handle;
 use super::{Failure, Settings, Subject, built::Nodes};
 use crate::payload;
 
-/// Number of keys, which all exist from the start.
+/// Number of keys at which requests begin.
 const KEYS: u32 = 1000;
+/// Number of keys in a scan.
+const SCANNED: u32 = 10;
 
-/// Nodes whose clients put or get each key in turn.
-pub(super) struct KeyNodes<const WRITES: bool> {
-    nodes: Nodes,
-    leader: Level,
+/// A request for one key.
+pub(super) trait Operation: 'static {
+    fn send(db: &Level, number: u32, value: &Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
-pub(super) type Puts = KeyNodes<true>;
-pub(super) type Gets = KeyNodes<false>;
+pub(super) struct Put;
+pub(super) struct Get;
+pub(super) struct Scan;
 
-impl<const WRITES: bool> Subject for KeyNodes<WRITES> {
-    /// A handle, and the number of its requests.
-    type Client = (Level, AtomicU32);
+impl Operation for Put {
+    async fn send(db: &Level, number: u32, value: &Bytes) -> Result<(), Failure> {
+        db.put(number.to_be_bytes(), value).await?;
+        Ok(())
+    }
+}
+
+impl Operation for Get {
+    async fn send(db: &Level, number: u32, value: &Bytes) -> Result<(), Failure> {
+        let found = db.get(number.to_be_bytes()).await?;
+        if found.as_ref() == Some(value) { Ok(()) } else { Err("a get returned a wrong value".into()) }
+    }
+}
+
+impl Operation for Scan {
+    async fn send(db: &Level, number: u32, _: &Bytes) -> Result<(), Failure> {
+        let found = db.scan(number.to_be_bytes()..(number + SCANNED).to_be_bytes()).collect_all().await?;
+        if found.len() == SCANNED as usize { Ok(()) } else { Err("a scan returned the wrong keys".into()) }
+    }
+}
+
+/// Nodes whose clients use each key in turn. All keys exist from the start.
+pub(super) struct KeyNodes<O> {
+    nodes: Nodes,
+    leader: Level,
+    operation: PhantomData<fn() -> O>,
+}
+
+impl<O: Operation> Subject for KeyNodes<O> {
+    /// A handle, its latest key, and the value of all keys.
+    type Client = (Level, u32, Bytes);
 
     async fn start(settings: &Settings) -> Result<Self, Failure> {
         let nodes = Nodes::start(settings, |builder| builder.runtime(Handle::current())).await?;
         let leader = nodes.leader().db();
-        for number in 0..KEYS {
-            leader.put(key(number), payload()).await?;
+        for number in 0..KEYS + SCANNED {
+            Put::send(&leader, number, &payload()).await?;
         }
-        Ok(KeyNodes { nodes, leader })
+        Ok(KeyNodes { nodes, leader, operation: PhantomData })
     }
 
-    fn client(&self) -> (Level, AtomicU32) {
-        (self.leader.clone(), AtomicU32::new(0))
+    fn client(&self, _: usize) -> Self::Client {
+        (self.leader.clone(), 0, payload())
     }
 
-    async fn request((db, requests): &(Level, AtomicU32), value: Bytes) -> Result<(), Failure> {
-        let key = key(requests.fetch_add(1, Relaxed) % KEYS);
-        if WRITES {
-            db.put(key, value).await?;
-        } else {
-            db.get(key).await?.ok_or("a key is missing")?;
+    async fn request((db, number, value): &mut Self::Client) -> Result<(), Failure> {
+        *number = (*number + 1) % KEYS;
+        O::send(db, *number, value).await
+    }
+
+    async fn finish(self, _: &[u64]) -> Result<(), Failure> {
+        for node in &self.nodes.all {
+            Scan::send(&node.db(), KEYS, &payload()).await?;
         }
+        self.nodes.stop().await;
         Ok(())
     }
-
-    async fn stop(self) {
-        self.nodes.stop().await;
-    }
-}
-
-fn key(number: u32) -> Bytes {
-    Bytes::copy_from_slice(&number.to_be_bytes())
 }

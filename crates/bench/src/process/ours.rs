@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_node::{BootstrapMode, Group, NodeOptions, StartOptions};
+use coracle_node::{BootstrapMode, Consistency, Group, NodeOptions, StartOptions};
 use coracle_storage::{InMemory, Machine};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Address;
@@ -11,6 +11,7 @@ use coracle_transport_memory::MemoryNetwork;
 use tokio::task::JoinSet;
 
 use super::{Failure, Settings, Subject};
+use crate::{ENTRY_BYTES, payload};
 
 /// Maximum time for the first election.
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
@@ -47,7 +48,7 @@ pub(super) struct Ours {
 }
 
 impl Subject for Ours {
-    type Client = Group;
+    type Client = (Group, Bytes);
 
     async fn start(settings: &Settings) -> Result<Ours, Failure> {
         let network = MemoryNetwork::new();
@@ -74,21 +75,28 @@ impl Subject for Ours {
         Ok(Ours { nodes, leader })
     }
 
-    fn client(&self) -> Group {
-        self.leader.clone()
+    fn client(&self, _: usize) -> (Group, Bytes) {
+        (self.leader.clone(), payload())
     }
 
-    async fn request(client: &Group, command: Bytes) -> Result<(), Failure> {
-        client.propose(command).await?;
+    async fn request((leader, command): &mut (Group, Bytes)) -> Result<(), Failure> {
+        leader.propose(command.clone()).await?;
         Ok(())
     }
 
-    async fn stop(self) {
+    async fn finish(self, sent: &[u64]) -> Result<(), Failure> {
+        let expected = Sum(sent.iter().sum::<u64>() * ENTRY_BYTES as u64).save();
+        for node in &self.nodes {
+            if node.query(Bytes::new(), Consistency::Linearizable).await?.data != expected {
+                return Err("a replica has lost or repeated a command".into());
+            }
+        }
         let mut stopping = JoinSet::new();
         for node in self.nodes {
             stopping.spawn(async move { node.shutdown().await });
         }
         stopping.join_all().await;
+        Ok(())
     }
 }
 

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use super::Counted;
 use crate::measure::Spread;
 
-/// Name of Coracle in the table. The names of its typed rows start with it.
-pub(super) const OURS: &str = "coracle";
+/// The start of the names of Coracle's rows.
+const OURS: &str = "coracle";
 
 /// Results of one implementation with one load.
 #[derive(Clone, Debug)]

@@ -6,24 +6,24 @@ use bytes::Bytes;
 use coracle::prelude::*;
 use tokio::runtime::Handle;
 
-use super::{Failure, Settings, Subject, built::Nodes};
+use super::{
+    Failure, Settings, Subject,
+    built::Nodes,
+    tally::{Caller, Tally},
+};
 
-/// A state machine that adds up the sizes of its commands.
-#[derive(Default, serde::Serialize, serde::Deserialize)]
-pub(super) struct Sum(u64);
-
-impl TypedMachine for Sum {
+impl TypedMachine for Tally {
     type Command = Bytes;
-    type Reply = ();
+    type Reply = u64;
     type Query = ();
-    type Answer = u64;
+    type Answer = Tally;
 
-    fn apply(&mut self, command: Bytes, _: &mut ApplyContext) {
-        self.0 += command.len() as u64;
+    fn apply(&mut self, command: Bytes, context: &mut ApplyContext) -> u64 {
+        Tally::apply(self, context.index().0, &command)
     }
 
-    fn query(&self, (): ()) -> u64 {
-        self.0
+    fn query(&self, (): ()) -> Tally {
+        self.clone()
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) struct BuilderDefault;
 
 impl Setup for BuilderDefault {
     fn configure(builder: Builder) -> Builder {
-        builder.state_machine(Typed::new(Sum::default()))
+        builder.state_machine(Typed::new(Tally::default()))
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Inline;
 
 impl Setup for Inline {
     fn configure(builder: Builder) -> Builder {
-        builder.state_machine(Typed::new(Sum::default()).inline()).runtime(Handle::current())
+        builder.state_machine(Typed::new(Tally::default()).inline()).runtime(Handle::current())
     }
 }
 
@@ -75,31 +75,35 @@ impl Setup for AtMostOnce {
 
 pub(super) struct TypedNodes<S> {
     nodes: Nodes,
-    leader: TypedHandle<Sum>,
+    leader: TypedHandle<Tally>,
     setup: PhantomData<fn() -> S>,
 }
 
 impl<S: Setup> Subject for TypedNodes<S> {
-    type Client = TypedHandle<Sum>;
+    type Client = (TypedHandle<Tally>, Caller);
 
     async fn start(settings: &Settings) -> Result<Self, Failure> {
         let nodes = Nodes::start(settings, S::configure).await?;
         Ok(TypedNodes { leader: nodes.leader().typed()?, nodes, setup: PhantomData })
     }
 
-    fn client(&self) -> TypedHandle<Sum> {
-        self.leader.clone()
+    fn client(&self, number: usize) -> Self::Client {
+        (self.leader.clone(), Caller::new(number))
     }
 
-    async fn request(client: &TypedHandle<Sum>, command: Bytes) -> Result<(), Failure> {
-        if S::HAS_SESSIONS {
-            Ok(client.propose(command).await?)
-        } else {
-            Ok(client.propose_at_most_once(command).await?)
+    async fn request((leader, caller): &mut Self::Client) -> Result<(), Failure> {
+        let command = caller.command.clone();
+        let reply =
+            if S::HAS_SESSIONS { leader.propose(command).await? } else { leader.propose_at_most_once(command).await? };
+        caller.check(reply)
+    }
+
+    async fn finish(self, sent: &[u64]) -> Result<(), Failure> {
+        let mut replicas = Vec::new();
+        for node in &self.nodes.all {
+            replicas.push(node.typed::<Tally>()?.query(()).await?);
         }
-    }
-
-    async fn stop(self) {
         self.nodes.stop().await;
+        Tally::check(&replicas, sent)
     }
 }
