@@ -63,7 +63,7 @@
 //! | Feature | Default | Enables |
 //! |---|---|---|
 //! | `memory` | yes | In-memory storage (`memory:` and `?state=memory`) and networking (`/memory/…`), mainly for tests |
-//! | `file` | yes | `file-redb` and `sled`, so that data directories from version 0.1.0 are migrated automatically |
+//! | `file` | yes | `file-redb` and `sled`, so that data directories in the first layout are migrated automatically |
 //! | `file-redb` | yes | `file:` storage without sled: a write-ahead log in plain files, and key-value data in redb |
 //! | `machine-memory` | yes | `machine_memory`, from which the default memory budgets are derived; `file-redb` enables it |
 //! | `sled` | yes | `sled:` storage |

@@ -1,7 +1,7 @@
 //! Refuses writes that would prevent a rollback to an earlier release while an upgrade is not final (C26).
 //!
-//! Before version 0.1.4, a row with a long key stops a `sled:` node. This version stores it, but has to lock those
-//! releases out of the store.
+//! A row with a long key stops a `sled:` node that lacks cluster format 19. This version stores it, but has to lock
+//! those releases out of the store.
 
 use coracle_core::ClusterFormat;
 use coracle_level::{

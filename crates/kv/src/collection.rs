@@ -1,4 +1,4 @@
-//! Collections: keys that own a range of element rows, from cluster format 9 on.
+//! Collections: keys that own a range of element rows.
 //!
 //! A collection's key holds its head, which names a version. The element rows are keyed by the collection's key and
 //! that version, so a recreated key never sees earlier elements. When a head is deleted, replaced or expires, the state
@@ -21,8 +21,8 @@ pub const SPACES: &[u8] = b"!redis!d";
 /// the elements until the collection's key takes over.
 pub const GUARDS: &[u8] = b"!redis!g";
 
-/// Prefix for claims, from cluster format 15 on. A claim holds a head, and owns the elements under one key and version,
-/// also after their collection was renamed.
+/// Prefix for claims. A claim holds a head, and owns the elements under one key and version, also after their
+/// collection was renamed.
 pub const CLAIMS: &[u8] = b"!redis!tw";
 /// Prefix for the rows that hold a procedure's keyspace events. They reveal keys, so they are kept apart from messages.
 pub const EVENTS: &[u8] = b"!redis!e";

@@ -1,4 +1,4 @@
-//! MVCC history, range queries and compare conditions, which require cluster format 9.
+//! MVCC history, range queries and compare conditions.
 
 use std::{cmp::Ordering, time::Duration};
 

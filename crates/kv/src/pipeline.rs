@@ -21,7 +21,7 @@ pub trait Pipeline: Send {
     /// Adds a call to the next batch. Its answer is tagged with `number`.
     fn push(&mut self, number: u64, call: Call);
 
-    /// Returns `true` if the pipeline accepts [`Call::After`], which requires cluster format 9.
+    /// Returns `true` if the pipeline accepts [`Call::After`].
     fn supports_order(&self) -> bool {
         false
     }

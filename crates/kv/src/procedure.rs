@@ -1,5 +1,5 @@
-//! Procedures: code that one node runs against its replica, and whose effects go through the log. They require cluster
-//! format 9, and are available only in the process that runs the replica.
+//! Procedures: code that one node runs against its replica, and whose effects go through the log. They are available
+//! only in the process that runs the replica.
 //!
 //! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on its read set. Safety
 //! therefore does not depend on which node runs it, or on how stale that node's state is (C33).
@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{Condition, Expiry, IdempotencyKey, KeyRange, Result, Revision, ScanPage, UserId};
 
-/// Maximum number of stored bytes that one entry reads, from cluster format 15 on. It is part of the format.
+/// Maximum number of stored bytes that one entry reads. It is part of the cluster format.
 pub const READ_BYTES_MAX: usize = 256 << 20;
 
 /// A procedure's writes, and the state they depend on.
@@ -42,7 +42,7 @@ fn program() -> UserId {
     UserId::PROGRAM
 }
 
-/// The part of the margin above the quota that [`Effects`] may fill, from cluster format 15 on (C30).
+/// The part of the margin above the quota that [`Effects`] may fill (C30).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Margin {
     /// The quota applies.

@@ -1,6 +1,4 @@
-//! Transactions, leases and pins, which require cluster format 3.
-//!
-//! [`Step::Expire`], [`Step::Create`], [`Step::DeleteEmpty`], [`Expiry::Keep`] and [`Expiry::At`] need format 3.
+//! Transactions, leases and pins.
 
 use std::time::Duration;
 
@@ -59,7 +57,7 @@ pub enum Condition {
     /// Replicas track only the last 10,000 deletions, so the condition fails if more have happened since the revision.
     /// It also fails for any revision from before a restore, or before a large range delete.
     Unchanged(KeyRange, Revision),
-    /// Compares a field with the operand, for every key in the range. Requires cluster format 9.
+    /// Compares a field with the operand, for every key in the range.
     ///
     /// An empty range counts as one key whose numeric fields are all 0, and for which every value compare fails.
     Compare(KeyRange, Relation, Operand),
@@ -88,8 +86,7 @@ pub enum Step {
     Clear {
         /// The range.
         range: KeyRange,
-        /// Maximum number of keys to delete, in key order, or `None` for all. Before cluster format 15, a transaction
-        /// can delete at most 100,000 keys this way.
+        /// Maximum number of keys to delete, in key order, or `None` for all.
         limit: Option<u32>,
         /// Whether `limit` counts from the upper bound.
         reverse: bool,
@@ -129,8 +126,6 @@ pub enum Step {
     },
     /// Pushes an element onto a [list](crate::ListPositions). Returns [`StepResult::Integer`] with the new
     /// length.
-    ///
-    /// This step and those below require cluster format 3.
     Push {
         /// The list key.
         list: Bytes,
@@ -171,13 +166,11 @@ pub enum Step {
         /// Whether to return the removed members, in score order.
         values: bool,
     },
-    /// Like [`Step::Increment`], but returns [`StepResult::Value`] instead of failing the transaction. Requires cluster
-    /// format 9 and a store in this process.
+    /// Like [`Step::Increment`], but returns [`StepResult::Value`] instead of failing the transaction. Requires a store
+    /// in this process.
     TryIncrement(Bytes, i64),
     /// Reads a key range, including the effects of earlier steps. Returns [`StepResult::Range`]. Put it before a write
     /// to get the previous values.
-    ///
-    /// This step and those below require cluster format 9.
     Range(Box<RangeQuery>),
     /// Writes a key that must exist, and otherwise fails the transaction. Returns [`StepResult::Done`].
     /// Requires a store in this process.
@@ -285,8 +278,6 @@ pub enum WriteRequest {
     Signal(Bytes),
     /// Grants a lease with a chosen ID, or like [`WriteRequest::Grant`] if that is 0. Returns
     /// [`WriteResponse::Granted`].
-    ///
-    /// This request and the one below require cluster format 9.
     GrantWithId(LeaseId, Duration),
     /// Enables, disables or compacts the history. Returns [`WriteResponse::History`].
     History(HistoryCommand),

@@ -21,7 +21,7 @@ pub enum UserRole {
     Write(Bytes),
     /// Allows everything, including user and cluster administration.
     Admin,
-    /// Allows taking backups, which contain all keys and credential hashes. Requires cluster format 9.
+    /// Allows taking backups, which contain all keys and credential hashes.
     Backup,
 }
 
@@ -114,8 +114,6 @@ pub enum UserCommand {
         name: String,
     },
     /// Replaces a user's password, unless it was changed or the user was removed in the meantime.
-    ///
-    /// This command and the one below require cluster format 9.
     ReplacePassword(PasswordChange),
     /// Removes every user like [`UserCommand::Remove`], which disables authentication.
     RemoveAll,

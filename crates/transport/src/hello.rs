@@ -41,7 +41,7 @@ impl Hello {
         Some((self.features >> HOLD_SHIFT) as u32).filter(|hold| *hold > 0)
     }
 
-    /// Sets [`Hello::format_hold`]. Versions before 0.1.4 ignore it.
+    /// Sets [`Hello::format_hold`].
     #[must_use]
     pub fn with_format_hold(self, hold: Option<u32>) -> Hello {
         let hold = u16::try_from(hold.unwrap_or(0)).unwrap_or(u16::MAX);

@@ -16,7 +16,7 @@ impl Client {
     /// Returns the data size and the quota, including every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] before cluster format 9. Otherwise as for a read.
+    /// Same as for a read.
     pub async fn data_size(&self) -> Result<pb::DataUsage, ClusterError> {
         let usage = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.space().usage(pb::UsageRequest { linearizable: true }).await.map_err(explain)
@@ -50,7 +50,7 @@ impl Client {
     /// Sets or removes the quota on the total length of all keys and values. Requires the admin role.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] before cluster format 9. Otherwise as for a write.
+    /// Same as for a write.
     pub async fn set_quota(&self, quota_bytes: Option<u64>) -> Result<(), ClusterError> {
         let set = self.operate(RequestKind::Idempotent, Target::Leader, |node| async move {
             node.space().set_quota(pb::SetQuotaRequest { quota_bytes }).await.map_err(explain)

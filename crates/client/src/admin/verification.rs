@@ -24,7 +24,7 @@ impl Client {
     /// `unconfirmed` or `rebuild-failed`.
     ///
     /// # Errors
-    /// [`ClusterError::Call`], as for a read, and with [`Error::Unsupported`] before cluster format 9.
+    /// [`ClusterError::Call`], as for a read.
     pub async fn verify(&self, trust_majority: bool) -> std::result::Result<pb::Comparison, ClusterError> {
         // A retry joins the first attempt's replica comparison, or starts an equivalent one.
         let started = self.inner.call(RequestKind::SlowRead, Target::Leader, |node| async move {

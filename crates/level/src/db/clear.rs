@@ -33,9 +33,9 @@ pub struct Clear {
 impl Level {
     /// Atomically deletes all keys in `range`.
     ///
-    /// The keys of a large range disappear at once, and their space is reclaimed in the background. Before cluster
-    /// format 15, or if a sublevel has `before_write` hooks, one request deletes at most 100,000 keys. In that case,
-    /// call it repeatedly with a [`limit`](Clear::limit) until it returns 0.
+    /// The keys of a large range disappear at once, and their space is reclaimed in the background. If a sublevel has
+    /// `before_write` hooks, one request deletes at most 100,000 keys. In that case, call it repeatedly with
+    /// a [`limit`](Clear::limit) until it returns 0.
     ///
     /// [`before_write`](Level::before_write) hooks do not run, unless the keys come from a [snapshot](Clear::at).
     ///

@@ -424,7 +424,7 @@ pub mod condition {
         /// No key in the range has been written or deleted since this revision.
         #[prost(message, tag = "5")]
         Unchanged(super::RangeRevision),
-        /// A comparison holds for every key in a range. Requires cluster format 9.
+        /// A comparison holds for every key in a range.
         #[prost(message, tag = "6")]
         Compare(super::Compare),
     }
@@ -516,10 +516,10 @@ pub mod step {
         /// Deletes a key range.
         #[prost(message, tag = "5")]
         Clear(super::ClearStep),
-        /// Reads a key range. Put it before a write to get the previous values. Requires cluster format 9.
+        /// Reads a key range. Put it before a write to get the previous values.
         #[prost(message, tag = "6")]
         Range(super::RangeQuery),
-        /// Runs a nested transaction, whose conditions see the state before the outermost one. Requires cluster format 9.
+        /// Runs a nested transaction, whose conditions see the state before the outermost one.
         #[prost(message, tag = "7")]
         Nested(super::Transaction),
     }
@@ -620,7 +620,7 @@ pub struct GrantLeaseRequest {
     /// Without it, a retry may create a second lease.
     #[prost(message, optional, tag = "2")]
     pub idempotency_key: ::core::option::Option<IdempotencyKey>,
-    /// The ID for the new lease, or 0 to let the cluster choose one. Requires cluster format 9.
+    /// The ID for the new lease, or 0 to let the cluster choose one.
     #[prost(uint64, tag = "3")]
     pub lease: u64,
 }
@@ -1838,7 +1838,7 @@ pub mod key_value_store_client {
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetHistory"));
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
-        /// Enables, disables or compacts the MVCC history. Requires cluster format 9.
+        /// Enables, disables or compacts the MVCC history.
         /// Compaction requires write access to all keys, and the other changes require the admin role.
         pub async fn change_history(
             &mut self,
@@ -2243,7 +2243,7 @@ pub mod key_value_store_server {
             tonic::Response<super::GetHistoryResponse>,
             tonic::Status,
         >;
-        /// Enables, disables or compacts the MVCC history. Requires cluster format 9.
+        /// Enables, disables or compacts the MVCC history.
         /// Compaction requires write access to all keys, and the other changes require the admin role.
         async fn change_history(
             &self,
@@ -6075,7 +6075,7 @@ pub mod authentication_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Changes how clients authenticate. Requires cluster format 9. Errors are reported as for `Users`.
+    /// Changes how clients authenticate. Errors are reported as for `Users`.
     #[derive(Debug, Clone)]
     pub struct AuthenticationClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -6239,7 +6239,7 @@ pub mod authentication_server {
             tonic::Status,
         >;
     }
-    /// Changes how clients authenticate. Requires cluster format 9. Errors are reported as for `Users`.
+    /// Changes how clients authenticate. Errors are reported as for `Users`.
     #[derive(Debug)]
     pub struct AuthenticationServer<T> {
         inner: Arc<T>,
@@ -7404,13 +7404,13 @@ pub struct NodeDetails {
     /// The last known name of each member, including members that are down.
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<MemberName>,
-    /// The number of keys. Unset before cluster format 9, and while older keys are being counted.
+    /// The number of keys. Unset while keys from an older format are being counted.
     #[prost(uint64, optional, tag = "3")]
     pub keys: ::core::option::Option<u64>,
-    /// The number of leases. Unset before cluster format 9.
+    /// The number of leases.
     #[prost(uint64, optional, tag = "4")]
     pub leases: ::core::option::Option<u64>,
-    /// The total length of all keys and values. Unset before cluster format 9.
+    /// The total length of all keys and values.
     #[prost(uint64, optional, tag = "5")]
     pub data_bytes: ::core::option::Option<u64>,
     /// The quota, if one is set.
@@ -9494,7 +9494,7 @@ pub struct UsageRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsageResponse {
-    /// The replicated data. Unset before cluster format 9.
+    /// The replicated data.
     #[prost(message, optional, tag = "1")]
     pub data: ::core::option::Option<DataUsage>,
     /// The node's disk. Unset if the node has no data directory.
@@ -9665,7 +9665,7 @@ pub mod space_client {
             req.extensions_mut().insert(GrpcMethod::new("coracle.v1.Space", "Usage"));
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
-        /// Sets or removes the cluster's quota. Requires cluster format 9.
+        /// Sets or removes the cluster's quota.
         /// A write that would grow the data beyond the quota fails with `LEVEL_QUOTA_EXCEEDED`.
         pub async fn set_quota(
             &mut self,
@@ -9737,7 +9737,7 @@ pub mod space_server {
             &self,
             request: tonic::Request<super::UsageRequest>,
         ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
-        /// Sets or removes the cluster's quota. Requires cluster format 9.
+        /// Sets or removes the cluster's quota.
         /// A write that would grow the data beyond the quota fails with `LEVEL_QUOTA_EXCEEDED`.
         async fn set_quota(
             &self,
@@ -10080,7 +10080,7 @@ pub mod verification_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Compares all replicas' state at the same revision. Requires cluster format 9.
+    /// Compares all replicas' state at the same revision.
     ///
     /// Errors are reported as for `KeyValueStore`.
     #[derive(Debug, Clone)]
@@ -10246,7 +10246,7 @@ pub mod verification_server {
             tonic::Status,
         >;
     }
-    /// Compares all replicas' state at the same revision. Requires cluster format 9.
+    /// Compares all replicas' state at the same revision.
     ///
     /// Errors are reported as for `KeyValueStore`.
     #[derive(Debug)]

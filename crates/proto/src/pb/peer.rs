@@ -40,7 +40,7 @@ pub struct Hello {
     /// The protocol version.
     #[prost(uint32, tag = "1")]
     pub version: u32,
-    /// The low 32 bits hold the highest cluster format the process supports. Version 0.1.0 sends 0.
+    /// The low 32 bits hold the highest cluster format the process supports.
     /// The high 16 bits give the format at which the process holds its groups, or 0.
     /// Bit 32 is set if `groups` lists only some groups. Bits 33 and 34 then say why: 0 to request or confirm their
     /// admission, 1 if a `Refusal` follows for each, and 2 if they have to be announced again.
@@ -53,7 +53,7 @@ pub struct Hello {
     /// The groups that the process hosts, or some of them.
     #[prost(message, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<GroupHello>,
-    /// The process's current addresses, for peers that have outdated ones. Version 0.1.0 neither sends nor reads them.
+    /// The process's current addresses, for peers that have outdated ones.
     #[prost(string, repeated, tag = "5")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }

@@ -114,7 +114,7 @@ impl Collection {
         let Some(mut placement) = self.movable_placement(db) else { return Ok(false) };
         let prefix = elements_prefix(&self.key, self.head.version);
         placement.rename(key.clone());
-        // Nodes before 0.1.4 apply the old key's roles to the rows, and so does a node that has yet to see the claims.
+        // Nodes without format 19 apply the old key's roles to the rows, as does one that has yet to see the claims.
         if self.len(db)? <= eager_len_max() && !self.head.has_index
             || placement.uses_first_layout()
             || placement.is_oversized()

@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(parse(encode(&without_first).as_bytes()), Ok(without_first));
     }
 
-    /// Version 0.1.0 compares the whole engine line with its own name.
+    /// Builds without cluster formats compare the whole engine line with their own name, and so refuse the store.
     #[test]
     fn c26_engine_line_has_raised_cluster_format() {
         let mut raised = identity();
