@@ -4,6 +4,9 @@
 //! Every process receives all membership [events](Event).
 //! In addition, each [death](Presence::next_death) is delivered to one process, which cleans up and confirms it.
 //!
+//! This is a client library rather than part of a node, because the processes of interest are usually not members.
+//! Only the store measures timeouts, because processes that did so themselves could disagree about a death.
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> coracle_presence::Result<()> {

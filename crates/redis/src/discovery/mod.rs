@@ -11,6 +11,16 @@
 //! - The first master is the leader, because procedures run there.
 //! - A master that shuts down appoints its successor, after it has sent its last replies.
 //! - If the master fails several surveys in a row, the successor appoints itself.
+//!
+//! Replacing a failed master takes a leader and a majority. A partition can still briefly produce two masters, which is
+//! safe because every write goes through the log. A master stored in a key could be flushed by clients, and could not
+//! fail over on a full disk. Naming the lowest live ID would move clients again when that node returns, and moving
+//! leadership to the master would undo an operator's transfer.
+//!
+//! Sentinel clients check roles, so in Sentinel and cluster modes the other nodes report as replicas. Otherwise every
+//! node reports as master, because StackExchange.Redis would not write to a replica behind a load balancer. `INFO` and
+//! `ROLE` wait at most 50 ms for other members, and `HELLO` never does, so a dead member cannot slow them. Nodes with a
+//! Sentinel port list only replicas that have one too.
 
 mod events;
 mod view;

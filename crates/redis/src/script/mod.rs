@@ -1,6 +1,27 @@
 //! Lua scripts and functions: a sandbox around Lua 5.1, with Redis's libraries.
 //!
 //! The sandbox knows no commands. A script reaches them through its [`Host`].
+//!
+//! Redis patches Lua against hostile scripts, but `lua-src` includes only the fix for CVE-2014-5461, so a prelude
+//! replaces those patches. Lua 5.1 is unmaintained, so each new fix in Redis needs a row here:
+//!
+//! | Risk | Defense |
+//! |---|---|
+//! | Modified globals (CVE-2022-24735, CVE-2022-24736) | Read-only proxies |
+//! | Bytecode | The parser reads a space first, so it expects text |
+//! | A collected chunk name (CVE-2025-49844) | Scripts cannot load code, and the name stays on the stack |
+//! | Finalizers and environments (CVE-2024-46981, CVE-2025-46818) | No `newproxy`, `getfenv` or `setfenv` |
+//! | Overflow in `unpack` (CVE-2025-46817) | A range check |
+//! | Overflow in the lexer (CVE-2025-46819) | At most 1 MiB of source |
+//! | Overflows in `cjson`, `cmsgpack`, `bit` and `struct` | Rust implementations |
+//!
+//! A hook checks the time and the stack, but only between instructions, so slow library functions are wrapped or
+//! replaced. The pattern matcher is ours because Lua's cannot be interrupted, and the JSON parser because it must
+//! accept invalid UTF-8 and report Redis's errors. An `xpcall` handler runs after the stack has unwound, because the
+//! hook is disabled until then.
+//!
+//! The collector runs whole cycles, because incremental steps cannot keep up with large strings. A script reruns if it
+//! outgrows its first 16 MiB, or passes a command over 7,900 words, which needs a wrapper that can lose line numbers.
 
 mod budget;
 mod cache;

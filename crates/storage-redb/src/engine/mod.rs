@@ -1,4 +1,15 @@
 //! The database of all groups, and the thread that commits to it.
+//!
+//! | Thread | Work |
+//! |---|---|
+//! | The caller | Reads, buffers writes, installs snapshots, and runs an explicit defragmentation |
+//! | `coracle-commit` | Commits and merges buffers, and warms the page cache |
+//! | `coracle-scrub` | Scrubs, collects the value log, and copies the file |
+//!
+//! `Group::layers` protects one group's buffers. Reads release it before disk I/O on rows or values, but `update` and
+//! `stage` do not. The `dirty`, `readers` and `queue` locks are taken after a group's lock, never before.
+//! `Database::writer` admits one redb transaction or copy step at a time; reads never take it, and `turnstile` prevents
+//! starvation. `Maintenance::job` admits one copy or garbage collection, and is taken before `Database::writer`.
 
 pub(crate) mod aside;
 pub(crate) mod collect;

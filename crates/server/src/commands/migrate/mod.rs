@@ -1,6 +1,11 @@
 //! `coracle import redis` and `coracle export`, which move data in from Redis, and out to Redis or etcd.
 //!
 //! Redis data passes through the cluster's Redis port as ordinary commands, so one [`loader`] serves both directions.
+//!
+//! `RESTORE` for every key would fail above the request limit, and writing rows through gRPC would depend on the
+//! layout. With `--overwrite`, a value is written under a temporary name and then renamed, because only the target
+//! knows whether it accepts every element. A switch-over asks the master, because a replica cannot tell how far it
+//! lags.
 
 /// Builds a request from anything that converts to bytes.
 macro_rules! request {
