@@ -38,10 +38,10 @@ pub enum ClusterFormat {
     /// reply.
     V0_1_4 = 19,
     /// Adds [dated time entries](crate::Entry::dated_time), the [archive record](crate::Membership::archive_record),
-    /// and the expiry of idle sessions' replies. In the key-value store, TTLs count outages and may exceed ten years,
-    /// and keyspace events are disabled by default. This format is a draft, whose number changes whenever its contents
-    /// do.
-    V0_2_0 = 22,
+    /// the expiry of idle sessions' replies, and runs of typed commands. In the key-value store, TTLs count outages and
+    /// may exceed ten years, keyspace events are disabled by default, and a doubtful majority rebuilds no replica. This
+    /// format is a draft, whose number changes whenever its contents do.
+    V0_2_0 = 23,
 }
 
 impl ClusterFormat {
@@ -57,7 +57,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
-            22 => Some(ClusterFormat::V0_2_0),
+            23 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }

@@ -97,7 +97,7 @@ impl LevelMachine {
     fn compare(&mut self, index: u64, message: Message) -> Result<u64> {
         let feed = self.comparisons();
         let mut table = self.comparisons.table.clone();
-        let condemned = table.apply(index, self.expiry.time(), message);
+        let condemned = table.apply(index, self.expiry.time(), message, self.format);
         let open = |table: &Rounds| table.open.as_ref().map(|round| round.index);
         if open(&table) == open(&self.comparisons.table) {
             feed.update(&table);

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{
-    Config, Entry, EntryBatch, EntryKind, Index, LogTime, MemberRole, Membership, NodeId, Progress, Raft, Recovered,
-    Role, Status, Term, Time,
+    ClusterFormat, Config, Entry, EntryBatch, EntryKind, Index, LogTime, MemberRole, Membership, NodeId, Progress,
+    Raft, Recovered, Role, Status, Term, Time,
 };
 use coracle_storage::{KvOp, KvStore, Rebuildable, StateMachine};
 
@@ -32,7 +32,7 @@ fn voters(count: u64) -> Membership {
 /// Runs a round in which node `n` reports `digests[n - 1]`. 0 is no report, and the hundreds are the hash version.
 fn judge(table: &mut Rounds, membership: &Membership, leader: u64, trusts: bool, digests: &[u32]) -> Comparison {
     let round = table.last_round() + 10;
-    let mut apply = |message| table.apply(round, LogTime::ZERO, message);
+    let mut apply = |message| table.apply(round, LogTime::ZERO, message, ClusterFormat::at_most(membership.format));
     apply(Message::Start(Trigger::Operator { trusts_majority: trusts }));
     for (node, digest) in (1..).zip(digests).filter(|(_, digest)| **digest > 0) {
         let hash = Some(StateHash::new(digest / 100, u128::from(*digest)));
@@ -103,10 +103,44 @@ fn c29_tie_is_broken_only_by_a_replica_that_has_kept_its_own_state() {
         assert_eq!(judge(&mut table, &members, 1, false, &[1, 2, 0]).verdict, Verdict::NoMajority);
         let round = table.newest_round() + 10;
         let report = Report { hash: Some(StateHash::new(0, 1)), copy };
-        table.apply(round, LogTime::ZERO, Message::Start(Trigger::Operator { trusts_majority: false }));
-        table.apply(round, LogTime::ZERO, Message::Report { round, node: 3, report });
+        table.apply(
+            round,
+            LogTime::ZERO,
+            Message::Start(Trigger::Operator { trusts_majority: false }),
+            ClusterFormat::V0_2_0,
+        );
+        table.apply(round, LogTime::ZERO, Message::Report { round, node: 3, report }, ClusterFormat::V0_2_0);
         assert_eq!(judge(&mut table, &members, 1, false, &[1, 2, 0]).verdict, verdict);
     }
+}
+
+#[test]
+fn c29_suspect_that_has_spread_its_state_does_not_overwrite_the_last_healthy_copy() {
+    // Released formats must replay with their own verdict.
+    for (format, verdict) in [(19, Verdict::Rebuilding), (ClusterFormat::V0_2_0.number(), Verdict::Unconfirmed)] {
+        let members = voters(3).with_format(format);
+        let mut table = Rounds::default();
+        assert_eq!(judge(&mut table, &members, 2, false, &[2, 1, 1]).suspects, [1]);
+        // Node 3 has installed the suspect's snapshot, so it has another copy.
+        let round = table.newest_round() + 10;
+        let report = Report { hash: Some(StateHash::new(0, 2)), copy: 33 };
+        for message in
+            [Message::Start(Trigger::Operator { trusts_majority: false }), Message::Report { round, node: 3, report }]
+        {
+            table.apply(round, LogTime::ZERO, message, ClusterFormat::at_most(format));
+        }
+        assert_eq!(judge(&mut table, &members, 1, false, &[2, 1, 0]).verdict, verdict);
+    }
+}
+
+#[test]
+fn c29_only_voter_does_not_overwrite_the_learners_unless_the_operator_trusts_it() {
+    let mut members = voters(3).with_format(ClusterFormat::V0_2_0.number());
+    let mut table = confirmed(&members);
+    members.nodes[1..].iter_mut().for_each(|node| node.role = MemberRole::Learner);
+    assert_eq!(judge(&mut table, &members, 1, false, &[2, 1, 1]).verdict, Verdict::Unconfirmed);
+    assert_eq!(judge(&mut table, &members, 1, false, &[2, 1, 1]).verdict, Verdict::Unconfirmed);
+    assert_eq!(judge(&mut table, &members, 1, true, &[2, 1, 1]).verdict, Verdict::Rebuilding);
 }
 
 #[test]

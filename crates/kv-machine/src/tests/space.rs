@@ -113,14 +113,14 @@ fn c08_every_pass_over_a_pinned_state_yields_the_same_bytes() {
 fn round(table: &mut Rounds, trigger: Trigger, hashes: [u128; 5]) -> u64 {
     let round = table.newest_round() + 10;
     let now = LogTime::ZERO;
-    table.apply(round, now, Message::Start(trigger));
+    table.apply(round, now, Message::Start(trigger), coracle_core::ClusterFormat::V0_2_0);
     assert_eq!(table.claim(round, 5, now), CLAIM_PENDING);
     for (node, digest) in (1..).zip(hashes).filter(|(_, digest)| *digest > 0) {
         let report = Report { hash: Some(StateHash::new(1, digest)), copy: node };
-        table.apply(round + 1, now, Message::Report { round, node, report });
+        table.apply(round + 1, now, Message::Report { round, node, report }, coracle_core::ClusterFormat::V0_2_0);
     }
     let members = Member::all(&Membership::of_voters((1..=5).map(NodeId)));
-    table.apply(round + 2, now, Message::Finish { round, leader: 1, members });
+    table.apply(round + 2, now, Message::Finish { round, leader: 1, members }, coracle_core::ClusterFormat::V0_2_0);
     round
 }
 

@@ -98,8 +98,9 @@ impl World {
             None => !comparison.suspects.is_empty(),
             Some(node) => {
                 let id = self.nodes[node].id.0;
-                // A replica that has since become the only voter is the majority, and the learners follow it.
-                let is_only_voter = comparison.replicas.iter().all(|replica| replica.is_voter == (replica.id == id));
+                // In released formats, the learners follow a replica that has since become the only voter.
+                let is_only_voter = comparison.replicas.iter().all(|replica| replica.is_voter == (replica.id == id))
+                    && self.ghost.format_at(coracle_core::Index(comparison.revision.0)) < coracle_core::FORMAT_MAX;
                 !has_spread && !is_only_voter && rebuilt.is_some_and(|rebuilt| rebuilt.id != id)
             }
         };

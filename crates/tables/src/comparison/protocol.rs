@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_core::{LogTime, Membership, NodeId};
+use coracle_core::{ClusterFormat, LogTime, Membership, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
@@ -100,7 +100,8 @@ pub struct Member {
 /// Determines how a state machine responds to divergent replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
-    Rebuild,
+    /// Rebuilds them, under the rules of this cluster format.
+    Rebuild(ClusterFormat),
     /// See [`AlarmOnlyComparisons`](super::AlarmOnlyComparisons).
     AlarmOnly,
 }
@@ -203,8 +204,8 @@ impl Rounds {
     }
 
     /// Applies the entry at `index`. Returns the node and state copy that must be rebuilt, if any.
-    pub fn apply(&mut self, index: u64, time: LogTime, message: Message) -> Option<(u64, u64)> {
-        self.apply_with(index, time, message, Policy::Rebuild)
+    pub fn apply(&mut self, index: u64, time: LogTime, message: Message, format: ClusterFormat) -> Option<(u64, u64)> {
+        self.apply_with(index, time, message, Policy::Rebuild(format))
     }
 
     pub(super) fn apply_with(
@@ -302,7 +303,13 @@ impl Rounds {
         let with = |standing| replicas.iter().filter(move |it| it.standing == standing).map(|it| it.id);
         let (agreeing, differing): (Vec<u64>, Vec<u64>) =
             (with(Standing::Agrees).collect(), with(Standing::Differs).collect());
-        self.confirm(&agreeing, round);
+        let is_doubtful = self.confirm(&agreeing, round);
+        // A suspect's state, or a single copy, proves nothing against the replicas that differ from it.
+        if (is_doubtful || agreeing.len() == 1)
+            && matches!(policy, Policy::Rebuild(format) if format >= ClusterFormat::V0_2_0)
+        {
+            self.unconfirmed.extend(&differing);
+        }
         for id in &differing {
             self.suspects.entry(*id).or_default();
         }
@@ -325,19 +332,21 @@ impl Rounds {
         choice.ok()
     }
 
-    /// Marks the members in the majority as confirmed and no longer suspect.
-    fn confirm(&mut self, agreeing: &[u64], round: &Round) {
+    /// Marks the members in the majority as confirmed and no longer suspect. Returns whether that majority is doubtful.
+    fn confirm(&mut self, agreeing: &[u64], round: &Round) -> bool {
         let copies = agreeing.iter().filter_map(|id| Some((*id, round.reports.get(id)?.copy)));
         let is_suspect = |id: &u64| self.suspects.contains_key(id);
         let has_witness =
             copies.clone().any(|(id, copy)| !is_suspect(&id) && self.agreed_copies.get(&id) == Some(&copy));
         // A suspect may have gained its majority by sending snapshots, which proves nothing against the other suspects.
-        if !has_witness && agreeing.iter().any(is_suspect) {
+        let is_doubtful = !has_witness && agreeing.iter().any(is_suspect);
+        if is_doubtful {
             self.unconfirmed.extend(self.suspects.keys());
         }
         self.agreed_copies.extend(copies);
         self.unconfirmed.retain(|id| !agreeing.contains(id));
         self.suspects.retain(|id, _| !agreeing.contains(id));
+        is_doubtful
     }
 
     /// Picks the replica to rebuild among those that disagree with the majority, or returns the reason to pick none.
