@@ -110,7 +110,7 @@ pub enum ConfigError {
     },
     /// The format hold is below [`FORMAT_MIN`](crate::FORMAT_MIN).
     #[error(
-        "cannot hold a cluster format below {min}; upgrade the cluster to 0.1.4 first and let it switch without that hold, or take a backup, stop all nodes and start them with a hold of at least {min}, which cannot be undone",
+        "cannot hold a cluster format below {min}; remove the hold if the cluster has already switched, or else upgrade the cluster to 0.1.4 first and let it switch without that hold, or take a backup, stop all nodes and start them with a hold of at least {min}, which cannot be undone",
         min = crate::FORMAT_MIN
     )]
     FormatHold,

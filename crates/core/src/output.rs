@@ -213,7 +213,7 @@ pub enum RejectReason {
     PeersMissing,
     /// As far as this node knows, its group has not reached [`FORMAT_MIN`](crate::FORMAT_MIN).
     #[error(
-        "waiting for the switch to cluster format {}; upgrade the leader, or remove the members that `coracle status` lists as blocking it",
+        "waiting for the switch to cluster format {}; upgrade the leader to this version, which switches even while a member is down",
         crate::FORMAT_MIN
     )]
     FormatTooOld,

@@ -32,6 +32,12 @@ pub(super) fn fault(member: NodeId, check: Option<&MemberCheck>, lag: Option<Lag
     Some(problem.about(member))
 }
 
+/// Describes a member that is refused for its version.
+pub(super) fn too_old(member: NodeId) -> Problem {
+    let cause = format!("{member} is refused, because its version is too old for the cluster format");
+    Problem::warning(ProblemKind::MemberUnreachable, cause, "Restart it with this version.").about(member)
+}
+
 /// Describes a follower, which may be "this node", that does not keep up with the leader.
 pub(super) fn lagging(subject: &str, lag: Lag) -> Problem {
     let (cause, step) = match lag {

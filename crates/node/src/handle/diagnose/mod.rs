@@ -39,6 +39,8 @@ impl Group {
         diagnosis.extend(state.warnings());
         diagnosis.extend(OtherGroups::of(self).and_then(|others| others.problem()));
 
+        let peer_formats = state.peer_formats();
+        let required_format = status.membership.format.max(state.bootstrap.formats.floor());
         let mut checks = self.shared.checks.lock();
         checks.expire();
         let leader_report = match status.leader {
@@ -59,7 +61,9 @@ impl Group {
         }
         for member in status.membership.nodes.iter().map(|node| node.id).filter(|id| *id != status.id) {
             let check = checks.members.get(&member);
-            faults.extend(members::fault(member, check, lag_of(member)));
+            let fault = members::fault(member, check, lag_of(member));
+            let is_too_old = peer_formats.get(&member).is_some_and(|formats| formats.max < required_format);
+            faults.extend(fault.map(|fault| if is_too_old { members::too_old(member) } else { fault }));
             diagnosis.extend(check.and_then(|it| it.ping()).into_iter().flat_map(|ping| members::timing(member, ping)));
         }
         let is_reachable = |id: &NodeId| !checks.members.get(id).is_some_and(checks::MemberCheck::is_unreachable);

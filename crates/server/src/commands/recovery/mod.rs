@@ -113,6 +113,16 @@ fn describe(backup: &BackupSummary) -> String {
     format!("{keys}, {leases} and {users} at revision {}", backup.revision)
 }
 
+/// Returns a further line of advice for adding nodes, if the restored cluster has users.
+fn join_with_users(backup: &BackupSummary) -> &'static str {
+    match backup.users {
+        0 => "",
+        _ => {
+            "\nThe cluster has users, so --join needs peer TLS. Without it, start them with --standby instead, and run `coracle join ADDRESS` as an admin for each."
+        }
+    }
+}
+
 /// Returns the contents of [`describe`] as JSON. Its `keys` have always included internal rows.
 fn as_json(backup: &BackupSummary) -> Json {
     json!({

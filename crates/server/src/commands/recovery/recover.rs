@@ -348,8 +348,9 @@ fn report(cluster: &ClusterArgs, created: &Created, old: Option<&Path>, peers: O
         "created cluster {created} with {}\n\
          It continues from revision {revision}.\n\
          Start this node as before.{old}\n\
-         To add more nodes, start each with an empty {place} and --join {join}.",
-        describe(backup)
+         To add more nodes, start each with an empty {place} and --join {join}.{}",
+        describe(backup),
+        super::join_with_users(backup)
     );
     out::result(cluster, summary, text)
 }

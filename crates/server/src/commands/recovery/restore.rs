@@ -120,9 +120,10 @@ fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&St
     let new = id(restored.cluster.0);
     let node = id(restored.node.0);
     let text = format!(
-        "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.",
+        "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.{}",
         describe(backup),
-        restored.index
+        restored.index,
+        super::join_with_users(backup)
     );
     (json!({ "cluster": new, "node": node, "backup": as_json(backup), "revision": restored.index.0 }), text)
 }
