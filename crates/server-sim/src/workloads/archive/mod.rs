@@ -122,7 +122,10 @@ impl Archived {
         let timelines = timelines(&archive);
         let states = self.states.lock().clone();
         for (index, mut state) in states {
-            if state.replayed_after.is_some_and(|before| before == deletions || state.time + WINDOW <= now) {
+            let is_expired = state.time + WINDOW <= now;
+            // Pruning must not leave a damaged snapshot as the first one, which shows in the states that stay listed.
+            let is_exempt = is_expired && !(shape.damages_archive() && shape.deletes_atomically());
+            if state.replayed_after.is_some_and(|before| before == deletions || is_exempt) {
                 continue;
             }
             let candidates = timelines.iter().filter(|timeline| contains(timeline, index));
@@ -133,8 +136,10 @@ impl Archived {
                 self.states.lock().insert(index, state);
             } else if !results.is_empty() && !shape.damages_archive() {
                 violation(format_args!("index {index} is listed, but cannot be replayed: {results:?}, {timelines:?}"));
-            } else if state.replayed_after.is_some() {
-                violation(format_args!("index {index} is within the window, but was lost: {results:?}, {timelines:?}"));
+            } else if state.replayed_after.is_some() && !(is_expired && results.is_empty()) {
+                violation(format_args!(
+                    "index {index} is listed or within the window, but was lost: {results:?}, {timelines:?}"
+                ));
             }
         }
     }
