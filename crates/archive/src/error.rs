@@ -84,6 +84,16 @@ pub enum ArchiveError {
         /// A description of the points that can be restored, followed by those in any other candidate timeline.
         covered: String,
     },
+    /// The index belongs to one of several typed commands that took effect together.
+    #[error("cannot restore index {index}: it is inside a run of commands that took effect together; restore index {before}{}", after.map(|after| format!(" or {after}")).unwrap_or_default())]
+    InsideRun {
+        /// The target.
+        index: Index,
+        /// The last index before the run.
+        before: Index,
+        /// The run's last index, unless the archive ends before it.
+        after: Option<Index>,
+    },
     /// The archive has the entries around a time, but cannot tell which of them precede it. The voters' clocks
     /// disagreed, or were set back and have shown that time twice.
     #[error("cannot restore {target}: the archive has no reliable times for indexes {} to {}{}", indexes.start(), indexes.end(), beside(times.as_ref()))]

@@ -4,7 +4,7 @@ use std::{fmt, io, path::Path, sync::Arc};
 
 use coracle::{
     RecoveryError,
-    core::{ClusterId, Index, Term},
+    core::{ClusterId, EntryBatch, FillerGate, Index, Term},
     internal::{SnapshotOrigin, StagedState, temporary_key_values},
     storage::{MachineId, MachineKind, StateMachine, StorageError},
 };
@@ -84,6 +84,19 @@ impl Archive {
         };
         rebuild.apply_after(base, rebuilt)
     }
+
+    /// Returns the first index from `index` on that is no filler, if the archive has one.
+    pub(crate) fn end_of_run(&self, history: &History, index: Index) -> Result<Option<Index>, ArchiveError> {
+        let last = history.range_with(index).map_or(index, |range| *range.end());
+        for span in history.segments_in(index..=last) {
+            let segment = self.read_segment(&span.name)?;
+            let mut entries = segment.entries.iter().flat_map(EntryBatch::iter);
+            if let Some((end, _)) = entries.find(|(at, entry)| *at >= index && !entry.is_filler()) {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl Rebuild<'_> {
@@ -133,16 +146,17 @@ impl Rebuild<'_> {
         Ok(Rebuilt { state, _scratch: scratch })
     }
 
-    /// Applies the entries after an installed snapshot.
+    /// Applies the entries after an installed snapshot. The state ends before a run that continues beyond the index.
     pub(crate) fn apply_after(&self, base: &Base, mut rebuilt: Rebuilt) -> Result<Rebuilt, ArchiveError> {
         let next = base.index.next();
         let spans = || self.history.segments_in(next..=self.index);
         let total = self.total_bytes(base);
         let mut done = base.bytes;
+        let mut gate = FillerGate::default();
         (self.observer.0)(done, total);
         for (span, segment) in spans().zip(self.archive.read_ahead(spans().map(|it| it.name), Archive::read_segment)) {
-            let entries = Vec::from_iter(segment?.entries.iter().filter_map(|batch| batch.slice(next, self.index)));
-            rebuilt.state.apply(&entries)?;
+            let entries = segment?.entries.iter().filter_map(|batch| batch.slice(next, self.index)).collect();
+            rebuilt.state.apply(&gate.pass(entries))?;
             done = done.saturating_add(span.bytes);
             (self.observer.0)(done, total);
         }

@@ -113,9 +113,23 @@ impl Replay {
         let wants_store = destination.kind() == MachineKind::KeyValue && all.iter().any(is_chosen_store);
         let candidates = self.candidates(&all, |history| history.tip.group.is_store == wants_store);
         let main = archive.choose(self.target, &candidates, &all)?;
-        let found = self.locate(main, &all)?.ok_or_else(|| archive.unreachable(self.target, &[main], &all))?;
-        let end = archive.last_point(main, main.start()..=main.end())?;
+        let mut found = self.locate(main, &all)?.ok_or_else(|| archive.unreachable(self.target, &[main], &all))?;
+        let mut end = archive.last_point(main, main.start()..=main.end())?;
         let mut rebuilt = archive.rebuild(main, destination, found.point.index, &self.observer)?;
+        let reached = rebuilt.state.index();
+        if reached < found.point.index {
+            if let Until::Index(index) = self.target {
+                return Err(ArchiveError::InsideRun {
+                    index,
+                    before: reached,
+                    after: archive.end_of_run(main, index)?,
+                });
+            }
+            if end.index == found.point.index {
+                end.index = reached;
+            }
+            found.point.index = reached;
+        }
         let mut store = None;
         let mut store_point = None;
         if rebuilt.state.has_store() {

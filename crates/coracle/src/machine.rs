@@ -103,6 +103,7 @@ impl Machine {
         }
         if let Some(Machine { changes: MachineChanges::Typed(link), .. }) = &custom {
             start.command_check = Some(link.command_check());
+            start.run_length = Some(coracle_typed::wire::run_length);
             check_skips(link, store, group, mode)?;
         }
         let options = LevelOptions { limits, ..LevelOptions::default() };

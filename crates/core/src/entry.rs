@@ -14,7 +14,7 @@ use crate::{Index, Membership, Term};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// First entry of a new leader (Raft §8), or a time entry ([`Entry::log_time`]).
+    /// First entry of a new leader (Raft §8), a time entry ([`Entry::log_time`]), or a [filler](Entry::filler).
     Noop = 0,
     /// Command for the state machine.
     Command = 1,

@@ -27,6 +27,16 @@ pub enum Input {
         /// Commands, in order.
         commands: Vec<Bytes>,
     },
+    /// Proposes a command behind [fillers](crate::Entry::filler), whose indexes it owns too. It has one
+    /// [`Outcome`](crate::Outcome), with its own index.
+    ProposeRun {
+        /// ID of the command.
+        id: ProposalId,
+        /// Number of fillers.
+        fillers: u16,
+        /// The command.
+        command: Bytes,
+    },
     /// Requests `count` linearizable reads with consecutive IDs starting at `first`. Each produces `ReadReady` or
     /// `ReadFailed`.
     Read {

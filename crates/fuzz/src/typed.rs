@@ -1,6 +1,6 @@
 //! The decoders of typed state machines: values, log entries, queries, snapshots and fixtures.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16, time::Duration};
 
 use bytes::Bytes;
 use coracle::typed::{ApplyContext, Typed, TypedMachine};
@@ -12,8 +12,8 @@ use coracle_level::{
 };
 use coracle_storage::{MachineRoles, StateMachine, StorageError};
 use coracle_typed::{
-    internal::{Dump, Encoding, Fixture, reencode},
-    wire::{Cap, Command, Query, Response},
+    internal::{Dump, Encoding, Fixture, Link, reencode},
+    wire::{Cap, Command, Items, Query, Response},
 };
 use serde::{Deserialize, Serialize};
 
@@ -83,8 +83,8 @@ pub(crate) fn typed(data: &[u8]) {
     let before = dump(&mut machine);
     match which {
         0 => return value(data),
-        1 => match apply(&mut machine, [Entry::command(data.to_vec()), Entry::time(LogTime::from_millis(9000))]) {
-            Ok(()) => {}
+        1 => match apply(&mut machine, around(data)) {
+            Ok(()) => drop(Link::of(&mut machine).map(|link| link.changes(Index(1)))),
             Err(error) => return assert!(!error.to_string().contains("panicked"), "{error}"),
         },
         2 => {
@@ -100,6 +100,18 @@ pub(crate) fn typed(data: &[u8]) {
         assert_eq!(before.difference(&after).is_some(), after.difference(&before).is_some());
     }
     machine.state_hash();
+}
+
+/// Returns a command behind the fillers that a short run needs, and then a time entry.
+fn around(command: &[u8]) -> [Entry; 4] {
+    [Entry::filler(), Entry::filler(), Entry::command(command.to_vec()), Entry::time(LogTime::from_millis(9000))]
+}
+
+fn run() -> Bytes {
+    let mut commands = Vec::new();
+    (0..2).for_each(|_| Items::put(&mut commands, |out| out.extend(encoded(Encoding::Lossless))));
+    let once = IdempotencyKey { session: SessionId(2), sequence: 2, floor: 0 };
+    Command::Run { count: NonZeroU16::MIN.saturating_add(1), once, version: 1, commands: Items(&commands) }.encode()
 }
 
 /// Checks that every decoded value round-trips.
@@ -175,6 +187,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         touch.encode_for(Some(UserId(7))),
         Command::CreateStore(&store).encode(),
         Command::ClearOffers.encode(),
+        run(),
     ]);
     let value = encoded(Encoding::Lossless);
     let queries = [Query::Ask(&value), Query::Reply(SessionId(2), 1), Query::Ineffective(Index(1), Index(9))];

@@ -122,9 +122,11 @@ pub mod internal {
             users::{UserSource, Users},
         },
         companion::start_companion,
+        event_loop::wait::yield_once,
         handle::{
             admin::snapshot_keeping_log,
             archive::{ArchiveHandle, change_archive_record},
+            command_bytes_max,
             hash_details::{hash_details, set_hash_details},
             inspect::publish_event,
             other_groups::OtherGroups,

@@ -278,6 +278,8 @@ pub struct StartOptions {
     /// Rejects the bytes that the state machine would not accept as a command, with the reason. The `coracle` crate
     /// sets it for typed state machines. Default: none.
     pub command_check: Option<CommandCheck>,
+    /// Recognizes the commands that are runs. The `coracle` crate sets it for typed state machines. Default: none.
+    pub run_length: Option<coracle_replica::RunLength>,
 }
 
 pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), String>;

@@ -19,7 +19,7 @@ use crate::{
         background::Background,
         format_support::FormatSupport,
         moves::texts,
-        shared_state::{Activity, SharedNodeState},
+        shared_state::{Activity, MembershipState, SharedNodeState},
     },
     companion,
     error::{Configuration, StartError, StopReason},
@@ -253,6 +253,17 @@ impl Starting {
         }
         match state.bootstrap.formats.hold {
             Some(hold) if hold < format => tracing::warn!(format, hold, "the format hold cannot undo an upgrade"),
+            // An empty log reads as format 1.
+            Some(hold)
+                if format < state.bootstrap.formats.floor() && state.membership() != MembershipState::Joining =>
+            {
+                let floor = state.bootstrap.formats.floor();
+                tracing::warn!(
+                    format,
+                    hold,
+                    "the cluster switches to format {floor} despite the hold, which cannot be undone"
+                );
+            }
             Some(hold) if hold >= supported && format < supported => {
                 tracing::warn!(format, hold, "the format hold permits this upgrade; hold the current format instead");
             }
@@ -267,6 +278,9 @@ impl Starting {
         replica.set_state_time(storage.state_time.clone());
         if let Some(reserve) = &self.start.disk_reserve {
             replica.set_growth_check(reserve.classify);
+        }
+        if let Some(run_length) = self.start.run_length {
+            replica.set_run_length(run_length);
         }
         if self.start.has_archive {
             state.archive.hold.keep_after(coracle_core::Index::ZERO);

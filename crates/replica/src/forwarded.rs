@@ -27,6 +27,8 @@ pub(crate) struct ForwardedCommand {
     pub(crate) nonce: u64,
     /// Sequence number that the peer gave to the command.
     pub(crate) sequence: u64,
+    /// Number of requests for which the command stands.
+    pub(crate) weight: u16,
 }
 
 /// Forwarded commands that were seen in the current term, so that none is appended twice (C21).
@@ -176,7 +178,7 @@ mod tests {
     use crate::Effect;
 
     fn forwarded(nonce: u64, sequence: u64) -> ForwardedCommand {
-        ForwardedCommand { peer: NodeId(2), term: Term(3), nonce, sequence }
+        ForwardedCommand { peer: NodeId(2), term: Term(3), nonce, sequence, weight: 1 }
     }
 
     proptest! {

@@ -104,7 +104,7 @@ pub use long_query::{LongQuery, QueryWork};
 pub use options::{ReplicaOptions, Start};
 pub use pending_requests::{IdHasher, RequestMap};
 pub use recover::{recover, recover_node};
-pub use replica::Replica;
+pub use replica::{Replica, proposals::RunLength};
 pub use snapshot_job::SnapshotJob;
 pub use snapshot_worker::SnapshotWorker;
 pub use state_health::StateHealth;

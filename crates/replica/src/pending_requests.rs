@@ -12,7 +12,9 @@ use crate::{ReplicaOptions, RequestId};
 pub(crate) struct PendingRequests {
     /// Client requests that get a reply. A cancelled request is removed, although its command may still be in progress.
     live: HashSet<RequestId, BuildHasherDefault<IdHasher>>,
-    /// Number of pending requests: those of clients, cancelled ones, and those that peers forwarded.
+    /// The client requests that are runs, with their number of commands.
+    weights: RequestMap<u16>,
+    /// Number of pending requests, including cancelled and forwarded ones. Each command in a run counts.
     count: usize,
     /// Total size of the commands and queries in memory.
     bytes: usize,
@@ -33,6 +35,7 @@ impl PendingRequests {
     pub(crate) fn new(options: &ReplicaOptions) -> PendingRequests {
         PendingRequests {
             live: HashSet::default(),
+            weights: RequestMap::default(),
             count: 0,
             bytes: 0,
             count_max: options.requests_max,
@@ -41,24 +44,26 @@ impl PendingRequests {
     }
 
     /// Admits a client request. [`PendingRequests::finish`] ends it.
-    pub(crate) fn admit(&mut self, request: RequestId, bytes: usize) -> Result<(), AdmitError> {
+    pub(crate) fn admit(&mut self, request: RequestId, weight: u16, bytes: usize) -> Result<(), AdmitError> {
         if self.live.contains(&request) {
             return Err(AdmitError::Duplicate);
         }
-        self.admit_forwarded(bytes)?;
+        self.admit_forwarded(weight, bytes)?;
+        if weight > 1 {
+            self.weights.insert(request, weight);
+        }
         self.live.insert(request);
         Ok(())
     }
 
     /// Admits a forwarded request. [`PendingRequests::finish_forwarded`] ends it.
-    pub(crate) fn admit_forwarded(&mut self, bytes: usize) -> Result<(), AdmitError> {
-        // `bytes_max` bounds the total and not the size of one request. A larger request is admitted when there is no
-        // other.
-        let fits = self.bytes == 0 || self.bytes.saturating_add(bytes) <= self.bytes_max;
-        if self.count >= self.count_max || !fits {
+    pub(crate) fn admit_forwarded(&mut self, weight: u16, bytes: usize) -> Result<(), AdmitError> {
+        // The limits bound the total and not one request. A larger request is admitted when there is no other.
+        let fits = |held: usize, more, max| held == 0 || held.saturating_add(more) <= max;
+        if !fits(self.count, weight.into(), self.count_max) || !fits(self.bytes, bytes, self.bytes_max) {
             return Err(AdmitError::Full);
         }
-        self.count += 1;
+        self.count += usize::from(weight);
         self.bytes += bytes;
         Ok(())
     }
@@ -70,13 +75,14 @@ impl PendingRequests {
 
     /// Ends a client request. Returns whether it needs a reply.
     pub(crate) fn finish(&mut self, request: RequestId) -> bool {
-        self.finish_forwarded();
+        let weight = if self.weights.is_empty() { None } else { self.weights.remove(&request) };
+        self.finish_forwarded(weight.unwrap_or(1));
         self.live.remove(&request)
     }
 
     /// Ends a forwarded request.
-    pub(crate) fn finish_forwarded(&mut self) {
-        self.count = self.count.saturating_sub(1);
+    pub(crate) fn finish_forwarded(&mut self, weight: u16) {
+        self.count = self.count.saturating_sub(weight.into());
     }
 
     /// Cancels a client request, so that it gets no reply.
@@ -86,6 +92,7 @@ impl PendingRequests {
 
     pub(crate) fn shrink_to_fit(&mut self) {
         self.live.shrink_to_fit();
+        self.weights.shrink_to_fit();
     }
 
     pub(crate) fn is_live(&self, request: RequestId) -> bool {

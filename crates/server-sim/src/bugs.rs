@@ -77,10 +77,13 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         toolkit::STORE_CREATED_AGAIN => {
             (has(Fault::Replace) || shape.store(shape.fragile) == Store::Memory) && runs(Name::Service)
         }
+        toolkit::RUN_REPLIES_SHIFTED => runs(Name::Journal) && !shape.holds_format,
+        toolkit::RUN_RENUMBERED => runs(Name::Journal) && !shape.holds_format && shape.sync_time_max > millis(2),
+        typed::REPEATED_RUN_IN_FEED => runs(Name::Journal) && !shape.holds_format && loses_responses,
         node::LEADER_TASK_STARTS_EARLY => (restarts_all || has(Fault::Kill)) && runs(Name::Service),
         archive::FAILED_SEGMENT_SKIPPED => shape.store_faults.contains(&StoreFault::Outage) && !shape.damages_archive(),
         archive::PRUNED_WITHIN_WINDOW => runs(Name::Archive),
-        archive::UNREAD_SNAPSHOT_TRUSTED => shape.damages_archive(),
+        archive::UNREAD_SNAPSHOT_TRUSTED => shape.damages_archive() && shape.deletes_atomically(),
         archive::RESTORE_OVERSHOOTS => runs(Name::Archive) && shape.has_exact_clocks(),
         archive::GAP_STARTS_TIMELINE => runs(Name::Archive) && shape.log_entries_max <= 50 && !shape.may_be_full(),
         replica::DATE_NOT_REFRESHED => runs(Name::Archive) && shape.has_mostly_right_clocks(),

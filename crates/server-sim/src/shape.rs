@@ -123,6 +123,8 @@ pub(crate) struct Shape {
     pub(crate) starts_restored: bool,
     /// Whether the application migrates its typed state without waiting for a new command.
     pub(crate) migrates_early: bool,
+    /// Whether the application starts with a hold on the last released cluster format.
+    pub(crate) holds_format: bool,
     /// Whether the service keeps its typed state in a file of its own.
     pub(crate) has_external_state: bool,
     /// Whether the application's deploys include releases that would drop data.
@@ -192,6 +194,7 @@ impl Shape {
             other_stores: BTreeMap::new(),
             starts_restored: false,
             migrates_early: rng.bool(),
+            holds_format: seed % 5 == 3,
             has_external_state: seed.is_multiple_of(2),
             has_wrong_releases: seed.is_multiple_of(2),
             has_encrypted_archive: false,
@@ -400,6 +403,11 @@ impl Shape {
 
     pub(crate) fn damages_archive(&self) -> bool {
         self.store_faults.contains(&StoreFault::Damage)
+    }
+
+    /// Returns whether the archive's store deletes a batch of objects as a whole, or not at all.
+    pub(crate) fn deletes_atomically(&self) -> bool {
+        !self.store_faults.iter().any(|fault| matches!(fault, StoreFault::PartialDeletion | StoreFault::LateRequest))
     }
 
     pub(crate) fn has_scarce_disks(&self) -> bool {

@@ -1,22 +1,27 @@
 //! A replica-local buffer of recent state changes, including the replies that the log lacks.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, num::NonZeroU16};
 
 use coracle_core::{Index, LogTime};
 
-use crate::{ApplyContext, codec::Encoding};
+use crate::{
+    codec::Encoding,
+    wire::{Items, Response, run_start},
+};
 
 /// Limits for a single read.
 const READ_CHANGES_MAX: usize = 256;
 const READ_BYTES_MAX: usize = 256 << 10;
 /// Capacity up to which a buffer is kept for the next batch.
-const SPARE_BYTES_MAX: usize = 64 << 10;
+const SPARE_BYTES_MAX: usize = 256 << 10;
 
 /// The call that changed a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// A command, whose reply has the same encoding.
     Command(Encoding),
+    /// This many commands, up to the record's index. A reader gets them one by one.
+    Run(NonZeroU16),
     /// A wake-up.
     Wake,
     /// A migration.
@@ -34,8 +39,36 @@ pub struct Record {
     pub version: u32,
     /// The call.
     pub cause: Cause,
-    command_len: usize,
-    response_len: usize,
+    /// The position of the command, which the response follows. It counts from the start of the staged bytes, and
+    /// later from the history's first change ever.
+    offset: u64,
+    command_len: u32,
+    response_len: u32,
+}
+
+impl Record {
+    /// Returns the size of the command and the response.
+    fn len(&self) -> usize {
+        self.command_len as usize + self.response_len as usize
+    }
+
+    /// Returns the first index that the record covers.
+    fn first(&self) -> Index {
+        if let Cause::Run(count) = self.cause { run_start(self.index, count) } else { self.index }
+    }
+
+    /// Returns the commands in a run that have taken effect.
+    fn split(self, commands: &[u8], response: &[u8]) -> impl Iterator<Item = RawChange> {
+        let responses = if let Some(Response::Done(responses)) = Response::decode(response) { responses } else { &[] };
+        let all = (self.first().0..).zip(Items(commands)).zip(Items(responses));
+        all.filter(|(_, response)| {
+            matches!(Response::decode(response), Some(Response::Done(_) | Response::Unencodable(_)))
+        })
+        .map(move |((index, command), response)| {
+            let record = Record { index: Index(index), cause: Cause::Command(Encoding::Lossless), ..self };
+            (record, command.to_vec(), response.to_vec())
+        })
+    }
 }
 
 /// A change, with its encoded command and [`Response`](crate::wire::Response).
@@ -49,19 +82,18 @@ pub(crate) struct Staged {
 }
 
 impl Staged {
+    /// Adds a change, with its index, time and version.
     #[inline]
-    pub(crate) fn push(&mut self, context: &ApplyContext, cause: Cause, command: &[u8], response: &[u8]) {
-        let index = context.index();
-        let time = context.time();
-        let version = context.version();
-        self.records.push(Record {
-            index,
-            time,
-            version,
-            cause,
-            command_len: command.len(),
-            response_len: response.len(),
-        });
+    pub(crate) fn push(
+        &mut self,
+        (index, time, version): (Index, LogTime, u32),
+        cause: Cause,
+        command: &[u8],
+        response: &[u8],
+    ) {
+        let offset = self.bytes.len() as u64;
+        let (command_len, response_len) = (command.len() as u32, response.len() as u32);
+        self.records.push(Record { index, time, version, cause, offset, command_len, response_len });
         self.bytes.extend_from_slice(command);
         self.bytes.extend_from_slice(response);
     }
@@ -73,8 +105,7 @@ impl Staged {
 
 #[derive(Default)]
 pub(crate) struct History {
-    /// Each record is paired with its byte offset, counted from the first record ever.
-    records: VecDeque<(u64, Record)>,
+    records: VecDeque<Record>,
     bytes: VecDeque<u8>,
     end: u64,
     /// First index from which no change is missing.
@@ -90,11 +121,10 @@ impl History {
     /// Appends a batch. Older changes are first evicted down to `bytes_max`, so the latest batch is always complete.
     pub(crate) fn append(&mut self, staged: &mut Staged, bytes_max: usize) {
         self.evict(bytes_max);
-        self.records.extend(staged.records.drain(..).map(|record| {
-            let offset = self.end;
-            self.end += (record.command_len + record.response_len) as u64;
-            (offset, record)
-        }));
+        staged.records.iter_mut().for_each(|record| record.offset += self.end);
+        self.end += staged.bytes.len() as u64;
+        self.records.extend(&staged.records);
+        staged.records.clear();
         self.bytes.extend(&staged.bytes);
         staged.bytes.clear();
         staged.bytes.shrink_to(SPARE_BYTES_MAX);
@@ -104,39 +134,48 @@ impl History {
     }
 
     fn evict(&mut self, bytes_max: usize) {
-        let mut evicted = 0;
-        while self.bytes.len() - evicted + self.records.len() * size_of::<(u64, Record)>() > bytes_max
-            && let Some((_, oldest)) = self.records.pop_front()
-        {
-            evicted += oldest.command_len + oldest.response_len;
-            self.known_from = oldest.index.next();
+        let excess = (self.bytes.len() + self.records.len() * size_of::<Record>()).saturating_sub(bytes_max);
+        let (mut count, mut bytes) = (0, 0);
+        for record in &self.records {
+            if bytes + count * size_of::<Record>() >= excess {
+                break;
+            }
+            count += 1;
+            bytes += record.len();
         }
-        self.bytes.drain(..evicted);
+        if let Some(last) = self.records.drain(..count).next_back() {
+            self.known_from = last.index.next();
+        }
+        self.bytes.drain(..bytes);
     }
 
-    /// Returns a prefix of the changes in `from..below`, never splitting an entry. Fails with the first available
-    /// index.
+    /// Returns a prefix of the changes in `from..below`, never splitting an index. Fails with the first available one.
     pub(crate) fn read(&self, from: Index, below: Index) -> Result<Vec<RawChange>, Index> {
         if from < self.known_from {
             return Err(self.known_from);
         }
         let mut changes = Vec::<RawChange>::new();
         let mut size = 0;
-        let first = self.records.partition_point(|(_, record)| record.index < from);
-        for &(offset, record) in self.records.range(first..).take_while(|(_, record)| record.index < below) {
+        let first = self.records.partition_point(|record| record.index < from);
+        for &record in self.records.range(first..).take_while(|record| record.first() < below) {
             let is_full = changes.len() >= READ_CHANGES_MAX || size >= READ_BYTES_MAX;
-            if is_full && changes.last().is_some_and(|(last, ..)| last.index < record.index) {
+            if is_full && changes.last().is_some_and(|(last, ..)| last.index < record.first()) {
                 break;
             }
-            let start = self.bytes.len() - (self.end - offset) as usize;
-            let copy = |start, len| self.bytes.range(start..start + len).copied().collect();
-            changes.push((
-                record,
-                copy(start, record.command_len),
-                copy(start + record.command_len, record.response_len),
-            ));
-            size += record.command_len + record.response_len;
+            let start = self.bytes.len() - (self.end - record.offset) as usize;
+            let middle = start + record.command_len as usize;
+            let copy = |range| self.bytes.range(range).copied().collect::<Vec<u8>>();
+            let (command, response) = (copy(start..middle), copy(middle..start + record.len()));
+            match record.cause {
+                Cause::Run(_) => {
+                    changes.extend(record.split(&command, &response).filter(|it| (from..below).contains(&it.0.index)))
+                }
+                _ => changes.push((record, command, response)),
+            }
+            size += record.len();
         }
+        // A migration precedes its whole run here, but its command need not be the first.
+        changes.sort_by_key(|(record, ..)| record.index);
         Ok(changes)
     }
 }
@@ -154,13 +193,13 @@ mod tests {
         let mut index = Index::ZERO;
         for _ in 0..500 {
             let bytes_max = rng.usize(..8000);
-            while expected.iter().map(|(_, it)| it.len() + size_of::<(u64, Record)>()).sum::<usize>() > bytes_max {
+            while expected.iter().map(|(_, it)| it.len() + size_of::<Record>()).sum::<usize>() > bytes_max {
                 expected.pop_front();
             }
             for _ in 0..rng.usize(1..40) {
                 index = index.next();
                 let command = vec![rng.u8(..); rng.usize(..100)];
-                staged.push(&ApplyContext::new(index, LogTime::ZERO, 1), Cause::Wake, &command, &[]);
+                staged.push((index, LogTime::ZERO, 1), Cause::Wake, &command, &[]);
                 expected.push_back((index, command));
             }
             history.append(&mut staged, bytes_max);

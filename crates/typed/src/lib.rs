@@ -40,7 +40,7 @@ pub mod internal {
         fixture::Fixture,
         history::{Cause, RawChange, Record},
         initial::Initial,
-        ledger::{Asked, Call, Ledger, Rows, Step},
+        ledger::{Asked, Call, Ledger, Rows, Run, Step},
         link::{Link, Status, Versions},
         options::Options,
         snapshot::{read_head, write_head},

@@ -82,6 +82,7 @@ pub struct Link {
     pub(crate) status: watch::Sender<Status>,
     /// Whether the replica has applied the switch to [`CHECKED_FORMAT`].
     pub(crate) is_checked: AtomicBool,
+    pub(crate) has_runs: AtomicBool,
     pub(crate) history: Mutex<History>,
     pub(crate) history_changed: watch::Sender<()>,
     /// The application's initial state, or `None` if it cannot go into the log. Set before the first entry is applied.
@@ -105,6 +106,7 @@ impl Link {
             options: Mutex::default(),
             status: watch::Sender::default(),
             is_checked: AtomicBool::new(false),
+            has_runs: AtomicBool::new(false),
             history: Mutex::default(),
             history_changed: watch::Sender::default(),
             initial_value: OnceLock::new(),
@@ -159,6 +161,12 @@ impl Link {
     #[inline]
     pub fn encoding(&self) -> Encoding {
         if self.is_checked.load(Ordering::Relaxed) { Encoding::Lossless } else { Encoding::Legacy }
+    }
+
+    /// Returns whether the replica has applied the switch to a cluster format with runs.
+    #[inline]
+    pub fn has_runs(&self) -> bool {
+        self.has_runs.load(Ordering::Relaxed)
     }
 
     /// Returns whether the state has reached a version, so that the group accepts it from now on.

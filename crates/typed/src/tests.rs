@@ -1,5 +1,6 @@
 //! Tests of [`Typed`], driven directly with log entries.
 
+mod runs;
 mod suspension;
 
 use std::time::Duration;
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ApplyContext, Typed, TypedMachine,
     codec::Encoding::{self, Legacy, Lossless},
-    ledger::{Ledger, Rows, Step},
+    ledger::{Ledger, Rows},
     link::Link,
     wire::{self, Command, Ineffective, Query, Response},
 };
@@ -281,7 +282,7 @@ fn c27_withdrawing_a_shared_deadline_keeps_the_other_request() {
     let at = LogTime::from_millis(5);
     for (format, remaining) in [(15, [Some(at), None]), (9, [Some(at); 2])] {
         let mut ledger = Ledger::load(Link::new::<Diary<1>>(1), Rows::new(), false).unwrap();
-        ledger.step::<u64>(Index(1), &members_in(format, &[1])).unwrap();
+        ledger.step(Index(1), &members_in(format, &[1])).unwrap();
         let mut wake = |change: fn(&mut ApplyContext, LogTime)| {
             *ledger.context() = ApplyContext::new(Index(2), LogTime::ZERO, 1);
             change(ledger.context(), at);
@@ -356,9 +357,13 @@ proptest! {
         for batch in [prelude().to_vec()].into_iter().chain(batches) {
             for entry in batch {
                 index = index.next();
-                if let Ok(Step::Apply(seconds, call)) = ledger.step(index, &entry) {
+                let Some(call) = ledger.call(&entry) else {
+                    ledger.step(index, &entry).ok();
+                    continue;
+                };
+                if let Ok(Some(seconds)) = ledger.begin(index, &call, &mut Vec::new()) {
                     ledger.context().wake_after(Duration::from_secs(seconds));
-                    ledger.finish(call, &"x".repeat(200 * (seconds % 3) as usize), &mut bytes::BytesMut::new());
+                    ledger.finish(&call, &"x".repeat(200 * (seconds % 3) as usize), &mut bytes::BytesMut::new());
                 }
             }
             store(&mut ledger, &mut stored);

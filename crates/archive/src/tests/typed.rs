@@ -195,3 +195,26 @@ async fn c40_idle_typed_state_is_restored_with_its_busy_store_up_to_a_shutdown()
     let restored = combined(single(&restored_store(backup))).build().await.unwrap();
     assert_eq!(restored.db().increment("count", 0).await.unwrap(), keys);
 }
+
+#[tokio::test(start_paused = true)]
+async fn index_inside_a_run_is_refused_with_the_nearest_valid_ones() {
+    let bucket = Bucket::default();
+    let archive = bucket.archive();
+    let machine = || Typed::new(Counter::default());
+    let cluster = TestCluster::start_with(1, move |_, it| it.state_machine(machine()).archive(archive.clone())).await;
+    sleep(5 * SECOND).await;
+    let counter = cluster.node(0).typed::<Counter>().unwrap();
+    counter.propose(0).await.unwrap();
+    // The first command travels alone.
+    let replies =
+        tokio::join!(biased; counter.propose(1), counter.propose(10), counter.propose(20), counter.propose(40));
+    assert_eq!(replies, (Ok(()), Ok(()), Ok(()), Ok(())));
+    let (end, _) = counter.query_with_index(()).await.unwrap();
+    sleep(5 * SECOND).await;
+
+    let refused = bucket.archive().replay(Until::Index(end.prev())).state_machine(machine());
+    let Err(ArchiveError::InsideRun { before, after: Some(after), .. }) = refused else { panic!("{refused:?}") };
+    assert_eq!((before.plus(3), after), (end, end));
+    assert_eq!(restored_sum(bucket.archive().replay(Until::Index(before)), machine()).await, 1);
+    assert_eq!(restored_sum(bucket.archive().replay(Until::Index(after)), machine()).await, 71);
+}

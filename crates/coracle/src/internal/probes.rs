@@ -12,6 +12,8 @@ coracle_storage::internal::simulator::declare_probes! {
 
     /// A client's pinned revision is released after its idle timeout.
     PIN_EXPIRED: Mark;
+    /// A run leaves out a command whose caller has gone.
+    RUN_MEMBER_DROPPED: Mark;
 
     /// A node proposes a remote command with the version that its client claims.
     CLAIMED_VERSION_TRUSTED: Bug;
@@ -19,4 +21,8 @@ coracle_storage::internal::simulator::declare_probes! {
     REMOTE_RETRY_REPEATED: Bug;
     /// A member that joins after the key-value store's creation bootstraps another.
     STORE_CREATED_AGAIN: Bug;
+    /// A run gets a new sequence number after an attempt with an unknown outcome.
+    RUN_RENUMBERED: Bug;
+    /// A run's replies are handed out as if it still had the commands that it has left out.
+    RUN_REPLIES_SHIFTED: Bug;
 }

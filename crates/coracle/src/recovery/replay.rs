@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{EntryBatch, EntryKind, GroupId, Index, LogRead};
+use coracle_core::{EntryBatch, EntryKind, FillerGate, GroupId, Index, LogRead};
 use coracle_level::machine::{LevelMachine, LevelOptions};
 use coracle_replica::{Start, recover};
 use coracle_storage::{IncomingData, KvStore, LogStore, ScanRange, StateMachine, StorageError, Store};
@@ -40,18 +40,23 @@ pub(super) fn readable_end(damaged: &[Index], applied: Index, last_index: Index)
     damaged.iter().find(|damaged| **damaged > applied).map_or(last_index, |damaged| damaged.prev())
 }
 
-/// Applies the log up to `end`.
+/// Applies the log up to `end`, except for any fillers at that end.
 pub(super) fn apply_log(
     log: &dyn LogStore,
     group: GroupId,
     machine: &mut dyn StateMachine,
     end: Index,
 ) -> Result<(), StorageError> {
-    while machine.applied().applied < end {
-        let next = machine.applied().applied.next();
-        machine.apply(&read_entries(log, group, next, end)?, &mut Vec::new())?;
-        if machine.applied().applied < next {
-            return Err(StorageError::Invalid(format!("the state machine did not report entry {next} as applied")));
+    let mut gate = FillerGate::default();
+    let mut next = machine.applied().applied.next();
+    while next <= end {
+        let entries = read_entries(log, group, next, end)?;
+        next = entries.last().map_or(end, EntryBatch::last).next();
+        let entries = gate.pass(entries.into());
+        let Some(last) = entries.last().map(EntryBatch::last) else { continue };
+        machine.apply(&entries, &mut Vec::new())?;
+        if machine.applied().applied < last {
+            return Err(StorageError::Invalid(format!("the state machine did not report entry {last} as applied")));
         }
     }
     Ok(())

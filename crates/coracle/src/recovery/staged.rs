@@ -81,6 +81,11 @@ impl StagedState {
         Ok(())
     }
 
+    /// Returns the last entry in the state.
+    pub fn index(&self) -> Index {
+        self.position.index
+    }
+
     fn flush(&mut self) -> Result<(), RecoveryError> {
         self.unflushed_bytes = 0;
         Ok(self.machine.flush().map(drop)?)

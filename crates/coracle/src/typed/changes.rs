@@ -91,6 +91,7 @@ impl<M: Protocol> TypedHandle<M> {
 fn decode<M: Protocol>((record, command, response): RawChange) -> Item<M> {
     let Record { index, time, version, cause, .. } = record;
     let kind = match cause {
+        Cause::Run(_) => unreachable!("the history splits runs"),
         Cause::Wake => ChangeKind::WakeUp,
         Cause::Migration => ChangeKind::Migration,
         Cause::Command(encoding) => {

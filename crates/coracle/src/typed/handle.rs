@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     TypedClient, TypedError,
     attempt::{FailedAttempt, UNCONFIRMED},
+    runs::Caller,
 };
 
 /// Time that a rejected command waits for the members' versions to reach the log. A node announces its version only
@@ -66,11 +67,16 @@ impl<M: Protocol> TypedHandle<M> {
         let version = M::required_version(&command);
         let payload = Self::encode(&command);
         async move {
-            let payload = payload?;
+            let mut payload = payload?;
+            // Boxing the other paths keeps the future small, because every call moves it.
             let response = if self.client.is_prepared() && self.client.link.has_reached(version) {
-                self.client.propose(version, &payload, &self.options).await
+                let mut caller = Caller::new(&self.client);
+                if let Some(response) = caller.share(version, &mut payload, &self.options).await {
+                    return decode_reply(Encoding::Lossless, version, &response.map_err(|error| *error)?);
+                }
+                let response = Box::pin(self.client.propose(version, &payload, &self.options)).await;
+                response.inspect(|response| caller.end_alone(response.len()))
             } else {
-                // Boxing keeps the future small, because every call moves it.
                 Box::pin(self.propose_during_upgrade(version, &payload)).await?
             };
             decode_reply(Encoding::Lossless, version, &response.map_err(|error| self.client.error(error))?)
@@ -94,8 +100,8 @@ impl<M: Protocol> TypedHandle<M> {
         Ok(response)
     }
 
-    /// Replicates a command in a single attempt and without a session, which is cheaper than
-    /// [`propose`](TypedHandle::propose). It suits commands that are idempotent or may be lost, such as samples.
+    /// Replicates a command in a single attempt and without a session. It suits commands that are idempotent, or that
+    /// are better lost than late, such as samples. With concurrent callers, [`propose`](TypedHandle::propose) is faster.
     ///
     /// The command is not retried, so the handle's timeout does not apply to it, but the node's
     /// [command timeout](crate::Builder::command_timeout) does. The reply is limited to 1 MiB.

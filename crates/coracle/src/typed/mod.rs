@@ -15,6 +15,7 @@ mod client;
 mod external;
 pub(crate) mod gateway;
 mod handle;
+mod runs;
 mod subscription;
 
 #[cfg(feature = "client")]

@@ -6,25 +6,26 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use coracle_core::Index;
 use coracle_node::{CommittedCommand, Consistency, SubscriptionError};
 use coracle_typed::{
     Protocol,
     internal::Encoding,
-    wire::{Command, Ineffective, Query},
+    wire::{Command, Ineffective, Query, run_start},
 };
 use futures_util::{Stream, StreamExt, stream};
 
 use super::{TypedClient, TypedError, TypedHandle};
 
-/// Maximum number of commands per lookup for commands that had no effect.
+/// Maximum number of entries per lookup for commands that had no effect.
 const BATCH_MAX: usize = 256;
 
 /// A command that took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AppliedCommand<C> {
-    /// The index of the entry that executed the command.
+    /// The command's index, as in its [`ApplyContext`](super::ApplyContext).
     pub index: Index,
     /// The version that the command was proposed with.
     pub version: u32,
@@ -32,8 +33,16 @@ pub struct AppliedCommand<C> {
     pub command: C,
 }
 
-/// A command that took effect, still encoded.
-type Effective = Result<CommittedCommand, TypedError>;
+/// An application's command in the log.
+struct Encoded {
+    index: Index,
+    version: u32,
+    encoding: Encoding,
+    payload: Bytes,
+}
+
+/// A command that took effect.
+type Effective = Result<Encoded, TypedError>;
 
 /// A stream of the commands that took effect, from [`TypedHandle::subscribe`]. It ends after its first error, and never
 /// without one.
@@ -58,15 +67,19 @@ impl<M: Protocol> TypedHandle<M> {
     pub fn subscribe(&self, from: Index) -> TypedSubscription<M> {
         let handle = self.clone();
         let batches = self.client.node().subscribe(from).ready_chunks(BATCH_MAX);
-        let commands = batches.then(move |batch| handle.clone().effective(batch)).flat_map(stream::iter);
+        let commands = batches.then(move |batch| handle.clone().effective(batch, from)).flat_map(stream::iter);
         TypedSubscription { commands: Some(Box::pin(commands)), machine: std::marker::PhantomData }
     }
 
-    /// Removes the commands that had no effect from a batch that this node has applied.
-    async fn effective(self, batch: Vec<Result<CommittedCommand, SubscriptionError>>) -> Vec<Effective> {
-        let mut batch: Vec<Effective> =
-            batch.into_iter().map(|command| command.map_err(|error| ended(&self.client, error))).collect();
-        batch.retain(|command| command.as_ref().map_or(true, |command| payload(command).is_some()));
+    /// Returns the commands from index `from` on that took effect, in a batch that this node has applied.
+    async fn effective(self, entries: Vec<Result<CommittedCommand, SubscriptionError>>, from: Index) -> Vec<Effective> {
+        let mut batch = Vec::new();
+        for entry in entries {
+            match entry {
+                Ok(entry) => batch.extend(commands_in(&entry).into_iter().filter(|it| it.index >= from).map(Ok)),
+                Err(error) => batch.push(Err(ended(&self.client, error))),
+            }
+        }
         let indexes = batch.iter().flatten().map(|command| command.index);
         let (Some(first), Some(last)) = (indexes.clone().min(), indexes.max()) else { return batch };
         match self.ask::<Ineffective>(Query::Ineffective(first, last), Consistency::Stale).await {
@@ -82,10 +95,24 @@ impl<M: Protocol> TypedHandle<M> {
     }
 }
 
-/// Returns an application command's version, encoding and bytes.
-fn payload(command: &CommittedCommand) -> Option<(u32, Encoding, &[u8])> {
-    let Command::Apply { version, encoding, payload, .. } = Command::decode(&command.data)? else { return None };
-    Some((version, encoding, payload))
+/// Returns the application's commands in an entry.
+fn commands_in(entry: &CommittedCommand) -> Vec<Encoded> {
+    let encoded = |index, version, encoding, payload| Encoded {
+        index,
+        version,
+        encoding,
+        payload: entry.data.slice_ref(payload),
+    };
+    match Command::decode(&entry.data) {
+        Some(Command::Apply { version, encoding, payload, .. }) => {
+            vec![encoded(entry.index, version, encoding, payload)]
+        }
+        Some(Command::Run { count, version, commands, .. }) => {
+            let numbered = (run_start(entry.index, count).0..).zip(commands);
+            numbered.map(|(index, payload)| encoded(Index(index), version, Encoding::Lossless, payload)).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 fn ended(client: &TypedClient, error: SubscriptionError) -> TypedError {
@@ -111,12 +138,10 @@ impl<M: Protocol> Stream for TypedSubscription<M> {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some(commands) = &mut self.commands else { return Poll::Ready(None) };
         let next = std::task::ready!(commands.poll_next_unpin(context)).map(|committed| {
-            let committed = committed?;
-            let index = committed.index;
-            let (version, encoding, encoded) = payload(&committed).unwrap_or((0, Encoding::Lossless, &[]));
+            let Encoded { index, version, encoding, payload } = committed?;
             let undecodable =
                 |why| TypedError::Codec(format!("cannot deserialize the command at index {index}: {why}"));
-            Ok(AppliedCommand { index, version, command: encoding.decode(encoded).map_err(undecodable)? })
+            Ok(AppliedCommand { index, version, command: encoding.decode(&payload).map_err(undecodable)? })
         });
         if !matches!(next, Some(Ok(_))) {
             self.commands = None;

@@ -6,6 +6,7 @@ mod initial;
 mod new_cluster;
 mod releases;
 mod replies;
+mod runs;
 mod states;
 mod suspension;
 mod time;
@@ -124,8 +125,10 @@ async fn c22_commands_take_effect_once_across_a_failover() {
         assert!(applied.command == expected && applied.index > last, "{applied:?}");
         last = applied.index;
     }
-    while raw.next().await.unwrap().unwrap().index < last {
-        proposed += 1;
+    while let entry = raw.next().await.unwrap().unwrap()
+        && entry.index < last
+    {
+        proposed += coracle_typed::wire::run_length(&entry.data).map_or(1, |count| u64::from(count.get()));
     }
     assert!(proposed > done + 1, "the log holds the session, every command and at least one retry");
 }

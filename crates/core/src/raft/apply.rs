@@ -3,7 +3,7 @@
 use alloc::collections::VecDeque;
 
 use super::{Raft, RoleState};
-use crate::{EntryBatch, EntryBatches, Event, Fatal, Index, LogRead, Output};
+use crate::{EntryBatch, EntryBatches, Event, Fatal, FillerGate, Index, LogRead, Output};
 
 /// Progress of the state machine.
 #[derive(Clone, Debug)]
@@ -12,8 +12,9 @@ pub(super) struct Applying {
     pub(super) applied: Index,
     /// Last applied index that survives a power loss. At most `applied`.
     pub(super) flushed: Index,
-    /// Last index that was passed to the state machine. At least `applied`.
+    /// Last index that was passed to the state machine, or waits in `gate`. At least `applied`.
     pub(super) sent: Index,
+    pub(super) gate: FillerGate,
     /// Entries that were passed to the state machine but are not applied: the last index and the size of each part.
     pub(super) outstanding: VecDeque<(Index, usize)>,
     pub(super) outstanding_bytes: usize,
@@ -32,6 +33,7 @@ impl Applying {
             applied,
             flushed: applied,
             sent: applied,
+            gate: FillerGate::default(),
             outstanding: VecDeque::new(),
             outstanding_bytes: 0,
             log_request: None,
@@ -81,9 +83,11 @@ impl Raft {
 
     #[inline(always)]
     fn send_to_apply(&mut self, entries: EntryBatches, bytes: usize) {
+        let Some(sent) = entries.last().map(EntryBatch::last) else { return };
+        self.applying.sent = sent;
+        let entries = self.applying.gate.pass(entries);
         let Some(last) = entries.last().map(EntryBatch::last) else { return };
         self.outputs.ready.push(Output::Apply { entries });
-        self.applying.sent = last;
         self.applying.outstanding.push_back((last, bytes));
         self.applying.outstanding_bytes += bytes;
     }

@@ -361,8 +361,8 @@ impl Inflight {
 
 impl ProposalBatch {
     fn canonical(&self) -> impl Form + use<> {
-        let ProposalBatch { first, count, first_index, bytes } = self;
-        (*first, *count, *first_index, *bytes)
+        let ProposalBatch { first, count, first_index, fillers, bytes } = self;
+        (*first, *count, *first_index, u32::from(*fillers), *bytes)
     }
 }
 
@@ -452,7 +452,7 @@ impl Persistence {
             last_write_nanos: _,
             is_slow,
             is_full,
-            // The model suspends no replica.
+            // The model suspends no replica, and proposes no run.
             is_commit_due: _,
         } = self;
         let mut versions: Vec<u64> = writing.iter().map(|write| write.vote_version).collect();
@@ -479,9 +479,18 @@ impl Write {
 
 impl Applying {
     fn canonical(&self, last_log_request: u64) -> impl Form {
-        // The model suspends no replica.
-        let Applying { applied, flushed, sent, outstanding, outstanding_bytes, log_request, required, is_suspended: _ } =
-            self;
+        // The model suspends no replica, and proposes no run.
+        let Applying {
+            applied,
+            flushed,
+            sent,
+            outstanding,
+            outstanding_bytes,
+            log_request,
+            required,
+            is_suspended: _,
+            gate: _,
+        } = self;
         let outstanding: Vec<_> = outstanding.iter().copied().collect();
         let request = log_request.map(|request| last_log_request - request);
         (*applied, *flushed, *sent, outstanding, *outstanding_bytes, request, (*required).max(*applied))

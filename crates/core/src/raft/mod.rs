@@ -230,7 +230,7 @@ impl Raft {
             Input::Applied { .. } if !self.has_more_to_apply() => Dirty::Nothing,
             // Their handlers set it.
             Input::Persisted { .. } | Input::Message(_) => Dirty::Nothing,
-            Input::Applied { .. } | Input::Propose { .. } => Dirty::Entries,
+            Input::Applied { .. } | Input::Propose { .. } | Input::ProposeRun { .. } => Dirty::Entries,
             _ => Dirty::Everything,
         };
         self.outputs.dirty = self.outputs.dirty.max(dirty);
@@ -258,6 +258,7 @@ impl Raft {
         match input {
             // Handled by the caller.
             Input::Message(_) | Input::Propose { .. } | Input::Persisted { .. } | Input::Applied { .. } => {}
+            Input::ProposeRun { id, fillers, command } => self.on_propose_run(id, fillers, command),
             Input::Read { first, count, is_lease } => self.on_read(first, count, is_lease),
             Input::NoSpace => self.on_no_space(),
             Input::PersistFailed => self.stop(Fatal::PersistFailed),
@@ -285,7 +286,7 @@ impl Raft {
             Input::Propose { first, commands } => {
                 self.reject_proposals(first, commands.len() as u32, reason);
             }
-            Input::ChangeMembership { id, .. } => self.reject_proposals(id, 1, reason),
+            Input::ChangeMembership { id, .. } | Input::ProposeRun { id, .. } => self.reject_proposals(id, 1, reason),
             Input::Read { first, count, .. } => self.outputs.results.push(Output::ReadFailed { first, count, reason }),
             _ => {}
         }

@@ -17,22 +17,33 @@ pub(super) struct ProposalBatch {
     pub(super) first: ProposalId,
     pub(super) count: u32,
     pub(super) first_index: Index,
+    /// Number of fillers before `first_index`.
+    pub(super) fillers: u16,
     pub(super) bytes: usize,
 }
 
 impl ProposalBatch {
     /// Creates a batch of one proposal.
     pub(super) fn one(first: ProposalId, first_index: Index, bytes: usize) -> ProposalBatch {
-        ProposalBatch { first, count: 1, first_index, bytes }
+        ProposalBatch { first, count: 1, first_index, fillers: 0, bytes }
     }
 }
 
 impl Raft {
     pub(super) fn on_propose(&mut self, first: ProposalId, commands: Vec<Bytes>) {
-        let count = commands.len() as u32;
-        if count == 0 {
-            return;
+        if !commands.is_empty() {
+            self.append_proposals(first, commands.len() as u32, 0, commands.into_iter().map(Entry::command));
         }
+    }
+
+    pub(super) fn on_propose_run(&mut self, id: ProposalId, fillers: u16, command: Bytes) {
+        let entries = (0..fillers).map(|_| Entry::filler()).chain([Entry::command(command)]);
+        self.append_proposals(id, 1, fillers, entries);
+    }
+
+    /// Appends `entries`, which are `fillers` fillers and then `count` commands, or rejects the commands.
+    #[inline]
+    fn append_proposals(&mut self, first: ProposalId, count: u32, fillers: u16, entries: impl Iterator<Item = Entry>) {
         self.note_request();
         let is_transferring = self.is_transferring() || self.is_standing_in();
         let RoleState::Leader(leader) = &mut self.role else {
@@ -45,8 +56,8 @@ impl Raft {
         if self.persistence.is_full {
             return self.reject_proposals(first, count, RejectReason::NoSpace);
         }
-        let first_index = self.log.last_index().next();
-        let run = EntryBatch::new(first_index, self.term, commands.into_iter().map(Entry::command));
+        let run = EntryBatch::new(self.log.last_index().next(), self.term, entries);
+        let first_index = run.first().plus(fillers.into());
         let bytes = run.size();
         if leader.unapplied_bytes >= self.config.unapplied_bytes_max {
             // The state machine cannot keep up. More proposals would only increase its lag.
@@ -56,7 +67,7 @@ impl Raft {
             return self.reject_proposals(first, count, RejectReason::Busy);
         }
         leader.uncommitted_bytes += bytes;
-        leader.proposals.push_back(ProposalBatch { first, count, first_index, bytes });
+        leader.proposals.push_back(ProposalBatch { first, count, first_index, fillers, bytes });
         if self.log.append(run).is_err() {
             unreachable!("a command contains no membership");
         }
@@ -134,7 +145,11 @@ impl Raft {
         if !self.may_commit_more(leader) {
             return;
         }
-        let reached = self.majority_reached(leader);
+        let mut reached = self.majority_reached(leader);
+        // A read at a filler's index would wait for its run, which a full disk can delay for ever.
+        if let Some(next) = leader.proposals.iter().find(|batch| batch.first_index > reached) {
+            reached = reached.min(Index(next.first_index.0 - u64::from(next.fillers) - 1));
+        }
         if reached > self.commit_index && self.may_commit(leader, reached) {
             // A pending notice is not delayed again by later commits.
             let is_notice_pending = self.commit_notice_deadline().is_some();

@@ -217,7 +217,7 @@ mod tests {
             let request = RequestId(1);
             let consistency = Consistency::Linearizable;
             let input = Input::Query { request, query: Bytes::new(), consistency };
-            (PendingRequest::new(Waiter::One(waiter), Origin::Client, &input, Time::ZERO), outcome)
+            (PendingRequest::new(Waiter::One(waiter), Origin::Client, &input, |_| 1, Time::ZERO), outcome)
         };
         let ((waiting, first), (running, second)) = (pending(), pending());
         let query = Query { request: RequestId(1), query: Bytes::new(), pending: waiting };

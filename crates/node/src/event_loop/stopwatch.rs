@@ -2,6 +2,7 @@
 
 use std::{
     collections::VecDeque,
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -10,7 +11,7 @@ use coracle_replica::{Completion, Input, StateEffect};
 
 use crate::{
     event_loop::EventLoop,
-    observe::measurements::{Meter, count},
+    observe::measurements::Meter,
     request::{Origin, Outcome, Waiter},
 };
 
@@ -51,16 +52,23 @@ pub(crate) struct PendingRequest {
 
 #[derive(Clone, Copy)]
 enum RequestKind {
-    Write,
+    /// This many commands.
+    Write(u16),
     Read,
     /// An admin request, or a diagnosis's read.
     Other,
 }
 
 impl PendingRequest {
-    pub(crate) fn new(waiter: Waiter, origin: Origin, input: &Input, since: Time) -> PendingRequest {
+    pub(crate) fn new(
+        waiter: Waiter,
+        origin: Origin,
+        input: &Input,
+        weight: impl FnOnce(&[u8]) -> u16,
+        since: Time,
+    ) -> PendingRequest {
         let kind = match input {
-            Input::Propose { .. } => RequestKind::Write,
+            Input::Propose { command, .. } => RequestKind::Write(weight(command)),
             Input::Query { .. } | Input::Barrier { .. } if origin != Origin::Diagnosis => RequestKind::Read,
             _ => RequestKind::Other,
         };
@@ -69,20 +77,20 @@ impl PendingRequest {
 
     /// Returns the time since the request arrived, if it is a write.
     pub(crate) fn write_age(&self, now: Time) -> Option<Duration> {
-        matches!(self.kind, RequestKind::Write).then(|| now.since(self.since))
+        matches!(self.kind, RequestKind::Write(_)).then(|| now.since(self.since))
     }
 
     /// Records the request's latency, and returns its waiter.
     pub(crate) fn end(self, meter: &Meter, now: Time, outcome: &Outcome) -> Waiter {
         if meter.is_on() {
-            let (latencies, failures) = match self.kind {
-                RequestKind::Write => (&meter.writes, &meter.failed_writes),
-                RequestKind::Read => (&meter.reads, &meter.failed_reads),
+            let (latencies, failures, weight) = match self.kind {
+                RequestKind::Write(commands) => (&meter.writes, &meter.failed_writes, commands.into()),
+                RequestKind::Read => (&meter.reads, &meter.failed_reads, 1),
                 RequestKind::Other => return self.waiter,
             };
             match outcome {
-                Ok(_) => latencies.add(now.since(self.since), 1),
-                Err(_) => count(failures),
+                Ok(_) => latencies.add(now.since(self.since), weight),
+                Err(_) => _ = failures.fetch_add(weight, Relaxed),
             }
         }
         self.waiter

@@ -58,8 +58,8 @@ impl Alarm {
     }
 }
 
-/// Lets each ready task run once.
-async fn yield_once() {
+/// Lets each ready task run once. Unlike `yield_now`, this does not wait for the runtime to poll its sockets.
+pub async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {
         if mem::replace(&mut has_yielded, true) {

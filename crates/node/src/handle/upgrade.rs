@@ -24,6 +24,7 @@ const FEATURES: [(ClusterFormat, &[&str]); 3] = [
             "TTLs that count outages",
             "TTLs above ten years outside the Redis port",
             "expiry of idle clients' cached replies",
+            "faster concurrent commands for typed state machines",
         ],
     ),
 ];

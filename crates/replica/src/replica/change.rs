@@ -41,7 +41,7 @@ impl SnapshotRequests {
 impl Replica {
     /// Passes a membership change to the core, which rejects it with the leader's ID if another node leads.
     pub(super) fn on_change_membership(&mut self, request: RequestId, change: MembershipChange) {
-        if !self.admit(request, 0) {
+        if !self.admit(request, 1, 0) {
             return;
         }
         let id = ProposalId(self.proposals.proposed.push(Origin::Change(request)));
@@ -50,7 +50,7 @@ impl Replica {
 
     /// Takes a snapshot of the current state, and then compacts the log below its durable part.
     pub(super) fn on_take_snapshot(&mut self, request: RequestId) {
-        if !self.admit(request, 0) {
+        if !self.admit(request, 1, 0) {
             return;
         }
         if self.is_behind_log() || self.submitted_index() == Index::ZERO {

@@ -34,6 +34,14 @@ impl Replica {
         self.is_drained &= self.proposals.count() == 0;
     }
 
+    /// Ends the delay if a run of this many commands is a large batch by itself.
+    #[inline]
+    pub(super) fn end_delay_for(&mut self, weight: u16) {
+        if usize::from(weight) >= DELAYED_COMMANDS_MAX {
+            self.proposals.delayed_until = None;
+        }
+    }
+
     /// Returns whether any commands are being held back.
     pub fn has_delayed_commands(&self) -> bool {
         self.commands_delayed_until().is_some()

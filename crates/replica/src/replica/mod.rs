@@ -41,7 +41,7 @@ mod hibernation;
 mod log_time;
 mod pinned;
 mod prompt_expiry;
-mod proposals;
+pub(crate) mod proposals;
 mod reads;
 mod rebuild;
 mod receive;
@@ -485,8 +485,8 @@ impl Replica {
     }
 
     /// Admits a client request, or rejects it. Returns whether it was admitted.
-    fn admit(&mut self, request: RequestId, bytes: usize) -> bool {
-        match self.requests.admit(request, bytes) {
+    fn admit(&mut self, request: RequestId, weight: u16, bytes: usize) -> bool {
+        match self.requests.admit(request, weight, bytes) {
             Ok(()) => true,
             Err(AdmitError::Full) => {
                 self.reject(request, RejectReason::Busy);

@@ -1,6 +1,6 @@
 //! Commands of clients and peers, from arrival to outcome.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, num::NonZeroU16, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{
@@ -30,7 +30,11 @@ pub(super) struct Proposals {
     pub(super) delayed_until: Option<Time>,
     /// Whether the driver has asked to reject all commands.
     are_peers_missing: bool,
+    run_length: Option<RunLength>,
 }
+
+/// Returns the number of application commands that a command holds, if it is a run.
+pub type RunLength = fn(&[u8]) -> Option<NonZeroU16>;
 
 /// Client command that is not proposed or forwarded yet.
 #[derive(Debug)]
@@ -75,6 +79,7 @@ impl Default for Proposals {
             committed: VecDeque::new(),
             delayed_until: None,
             are_peers_missing: false,
+            run_length: None,
         }
     }
 }
@@ -99,6 +104,18 @@ impl Replica {
         self.proposals.are_peers_missing = are_missing;
     }
 
+    /// Tells the replica how to recognize runs. As the leader, it then reserves an index for each of their commands,
+    /// with [fillers](coracle_core::Entry::filler). Every replica in a group with runs needs this.
+    pub fn set_run_length(&mut self, run_length: RunLength) {
+        self.proposals.run_length = Some(run_length);
+    }
+
+    /// Returns the number of requests for which a command stands: 1 unless it is a run.
+    #[inline]
+    pub fn weight(&self, command: &[u8]) -> u16 {
+        self.proposals.run_length.and_then(|run_length| run_length(command)).map_or(1, NonZeroU16::get)
+    }
+
     pub(super) fn on_propose(&mut self, request: RequestId, command: Bytes) {
         if self.proposals.are_peers_missing && !self.requests.is_live(request) {
             return self.reject(request, RejectReason::PeersMissing);
@@ -109,7 +126,9 @@ impl Replica {
             let result = Err(RequestError::TooLarge { max, got });
             return self.effects.late.push_back(Effect::Reply { request, result });
         }
-        if self.admit(request, got) {
+        let weight = self.weight(&command);
+        if self.admit(request, weight, got) {
+            self.end_delay_for(weight);
             let deadline = self.now.plus(self.options.leader_wait);
             self.proposals.waiting.push_back(Waiting { request, command, deadline });
         }
@@ -124,7 +143,7 @@ impl Replica {
         }
         let leads = self.raft.is_leader() && self.raft.term() == term;
         for (sequence, command) in (sequence..).zip(commands) {
-            let forwarded = ForwardedCommand { peer, term, nonce, sequence };
+            let forwarded = ForwardedCommand { peer, term, nonce, sequence, weight: self.weight(&command) };
             if !leads {
                 if let Some(outcome) = self.seen_commands.outcome_if_not_leading(&forwarded) {
                     self.forward_responses.push(forwarded, outcome);
@@ -133,7 +152,11 @@ impl Replica {
                 // The peer has a higher limit if a command exceeds this one. `Busy` means that the command was not
                 // appended.
                 let fits = command.len() <= self.options.command_bytes_max;
-                if fits && !self.proposals.are_peers_missing && self.requests.admit_forwarded(command.len()).is_ok() {
+                if fits
+                    && !self.proposals.are_peers_missing
+                    && self.requests.admit_forwarded(forwarded.weight, command.len()).is_ok()
+                {
+                    self.end_delay_for(forwarded.weight);
                     self.proposals.forwarded.push_back((forwarded, command));
                 } else {
                     self.forward_responses.push(forwarded, Forwarded::Busy);
@@ -191,6 +214,12 @@ impl Replica {
     fn propose(&mut self, batch: &mut Batch, origin: Origin, command: Bytes) {
         if let Err(error) = self.admit_to_disk(&command) {
             return self.complete(origin, Err(error));
+        }
+        let fillers = self.weight(&command) - 1;
+        if fillers > 0 {
+            self.send_batch(batch);
+            let id = ProposalId(self.proposals.proposed.push(origin));
+            return self.step_core(RaftInput::ProposeRun { id, fillers, command });
         }
         if batch.bytes.saturating_add(command.len()) > batch.bytes_max {
             self.send_batch(batch);
@@ -274,7 +303,7 @@ impl Replica {
     }
 
     fn complete_forwarded(&mut self, forwarded: ForwardedCommand, outcome: Forwarded) {
-        self.requests.finish_forwarded();
+        self.requests.finish_forwarded(forwarded.weight);
         self.forward_responses.push(forwarded, outcome);
     }
 

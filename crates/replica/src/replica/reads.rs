@@ -75,7 +75,7 @@ impl Reads {
 
 impl Replica {
     pub(super) fn on_query(&mut self, request: RequestId, query: Option<Bytes>, consistency: Consistency) {
-        if !self.admit(request, size(&query)) {
+        if !self.admit(request, 1, size(&query)) {
             return;
         }
         match consistency {

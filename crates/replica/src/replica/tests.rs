@@ -20,6 +20,7 @@ mod log_time;
 mod reads;
 mod rebuild;
 mod reserve;
+mod runs;
 mod scrub;
 mod snapshot_races;
 mod suspension;

@@ -17,7 +17,7 @@ use std::{
 };
 
 use anyhow::{Error, Result, anyhow};
-use coracle::{BuildError, GroupBuilder, GroupState, Groups, GroupsBuilder, Node, StopReason};
+use coracle::{BuildError, GroupBuilder, GroupState, Groups, GroupsBuilder, Node, StopReason, core::ClusterFormat};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -106,6 +106,9 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let storage = shape.store(*host).url(&disk.join("groups"));
     let builder = addresses.own.iter().fold(Groups::builder(), GroupsBuilder::address).insecure_plaintext_peers(true);
     let builder = builder.storage(storage).balance_leaders(true);
+    // Until a host restarts after its upgrade, it keeps the groups from using runs.
+    let is_held = shape.holds_format && !journal::UPGRADED.lock().contains(host);
+    let builder = if is_held { builder.hold_format(ClusterFormat::V0_1_4.number()) } else { builder };
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
     let (failures, mut failed) = mpsc::unbounded_channel();
     let ledgers = GROUPS.into_iter().filter(|_| shape.has_ledgers());

@@ -1,7 +1,7 @@
 //! A typed state machine applies each command once and in one order, through a rolling upgrade, a rollback, replaced
 //! members and restores. A new command takes effect only once every host has the new release.
 
-use std::{collections::BTreeSet, thread::sleep};
+use std::{collections::BTreeSet, thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
@@ -56,6 +56,24 @@ impl Workload for Journal {
     }
 }
 
+/// Returns a request with several commands, of which some are cancelled.
+fn together(client: &mut Client, text: &str) -> Request {
+    let rng = &mut client.rng;
+    let commands = (0..rng.u8(3..7)).map(|number| {
+        let command = match rng.u8(..6) {
+            0 => Command::AppendCounted(format!("{NEW}/{text}/{number}")),
+            _ => Command::Append(format!("{text}/{number}")),
+        };
+        let patience = match rng.u8(..8) {
+            0 => Some(Duration::ZERO),
+            1 => Some(up_to(rng, Duration::from_millis(20))),
+            _ => None,
+        };
+        (command, patience)
+    });
+    Request::ProposeTogether(commands.collect())
+}
+
 /// Returns a request to restore the journal into a group that has never existed.
 fn restore() -> Request {
     Request::Restore(GROUP + os::now().as_micros() as u64)
@@ -103,11 +121,13 @@ impl Journal {
                 1 | 2 => Command::AppendCounted(format!("{NEW}/{text}")),
                 _ => Command::Append(text),
             };
-            let request = match client.rng.u8(..14) {
+            let request = match client.rng.u8(..20) {
                 0..=2 => Request::Read,
                 3 => Request::ReadStale,
                 4 => Request::Changes,
                 5 => Request::ProposeAtMostOnce(command),
+                6..=8 => together(client, &format!("{}/{serial}", client.number)),
+                9..=11 => Request::Subscribe(client.rng.usize(1..12)),
                 _ => Request::Propose(command),
             };
             let host = client.any_host();
@@ -135,6 +155,10 @@ impl Journal {
         let is_possible = match (request, &response) {
             (Request::Propose(command) | Request::ProposeAtMostOnce(command), _) => {
                 seen.add_outcome(command, &response, len_before)
+            }
+            (Request::ProposeTogether(_), Ok(lines)) => {
+                seen.acknowledged.extend(lines.iter().map(|(_, text)| text.clone()));
+                lines.iter().all(|(position, _)| *position >= len_before)
             }
             (Request::Read | Request::Restore(_), Ok(lines)) => lines.len() >= len_before,
             _ => true,

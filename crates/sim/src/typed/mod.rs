@@ -6,6 +6,7 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     fmt,
+    num::NonZeroU16,
     sync::Arc,
 };
 
@@ -20,18 +21,21 @@ use coracle_storage::{KvStore, StateMachine, StorageError};
 use coracle_typed::{
     Protocol,
     internal::{Encoding, Link},
-    wire::{Command, Query, Response},
+    wire::{Command, Items, Query, Response},
 };
 
 use self::audit::Audit;
 use crate::{Counts, Invariant, Operation, Phase, Progress, Request, Violation, Workload};
 
+/// Maximum number of commands in a simulated run.
+const RUN_COMMANDS_MAX: u64 = 6;
+
 type Open = Box<dyn Fn() -> Box<dyn StateMachine>>;
 type Make<T> = Box<dyn Fn(&mut Rng) -> T>;
 type Check<M> = Box<dyn Fn(&[Completed<M>]) -> Result<(), String>>;
 
-/// A workload for a typed state machine. Its clients share a session and retry every request, as the callers of one
-/// handle do.
+/// A workload for a typed state machine. Its clients share a session, send some commands as runs, and retry every
+/// request, as the callers of one handle do.
 ///
 /// The simulator checks that each acknowledged command executes exactly once, that a rejected command never executes,
 /// that all replicas reach the same state, and that no node stops. Add your own checks with [`TypedWorkload::check`].
@@ -66,7 +70,8 @@ enum Pending<M: Protocol> {
     Open,
     /// An entry that a node's own task would propose.
     Chore(Bytes),
-    Command(M::Command, u64, Encoding),
+    /// A command, or a run if there are several.
+    Commands(Vec<M::Command>, u64, Encoding),
     Query(M::Query),
 }
 
@@ -157,10 +162,37 @@ impl<M: Protocol> TypedWorkload<M> {
         self.sequences.insert(self.sequence);
         let is_checked = self.links.borrow().values().any(|link| link.encoding() == Encoding::Lossless);
         let encoding = if is_checked { Encoding::Lossless } else { Encoding::Legacy };
-        Pending::Command((self.commands)(rng), self.sequence, encoding)
+        let has_runs = self.links.borrow().values().any(|link| link.has_runs());
+        let count = if has_runs && rng.chance(0.4) { 2 + rng.below(RUN_COMMANDS_MAX - 1) } else { 1 };
+        let mut commands: Vec<_> = (0..count).map(|_| (self.commands)(rng)).collect();
+        let version = M::required_version(&commands[0]);
+        commands.retain(|command| M::required_version(command) == version);
+        Pending::Commands(commands, self.sequence, encoding)
     }
 
-    /// Handles the response to a command that was committed at `index`.
+    /// Handles the response to a command or a run that was committed at `index`.
+    fn entry_answered(
+        &mut self,
+        commands: Vec<M::Command>,
+        sent: (u64, Encoding),
+        index: Index,
+        response: Option<Response<'_>>,
+    ) -> Result<Progress, Violation> {
+        let mut responses = match response {
+            Some(Response::Done(responses)) if commands.len() > 1 => {
+                self.milestones.count("typed: run answered");
+                Items(responses).into_iter().map(Response::decode).collect()
+            }
+            _ => vec![response; commands.len()],
+        }
+        .into_iter();
+        let mut progress = Progress::Retry;
+        for command in commands {
+            progress = self.command_answered(command, sent, index, responses.next().flatten())?;
+        }
+        Ok(progress)
+    }
+
     fn command_answered(
         &mut self,
         command: M::Command,
@@ -193,6 +225,16 @@ impl<M: Protocol> TypedWorkload<M> {
         };
         Ok(Progress::Done { is_command: true, is_repeated: executed_at != index })
     }
+}
+
+/// Returns the entry for one command, or for a run.
+fn encode(once: IdempotencyKey, version: u32, encoding: Encoding, payloads: &[Vec<u8>]) -> Bytes {
+    let Some(count) = NonZeroU16::new(payloads.len() as u16).filter(|count| count.get() > 1) else {
+        return Command::Apply { once: Some(once), version, encoding, payload: &payloads[0] }.encode();
+    };
+    let mut commands = Vec::new();
+    payloads.iter().for_each(|payload| Items::put(&mut commands, |out| out.extend_from_slice(payload)));
+    Command::Run { count, once, version, commands: Items(&commands) }.encode()
 }
 
 fn invalid(what: String) -> Violation {
@@ -265,13 +307,13 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
         Request::Command(match &self.pending[&(operation.0 as usize)] {
             Pending::Open => Command::Open(SessionLimits::default()).encode(),
             Pending::Chore(command) => command.clone(),
-            Pending::Command(command, sequence, encoding) => {
+            Pending::Commands(commands, sequence, encoding) => {
                 let floor = self.sequences.first().map_or(0, |lowest| lowest - 1);
                 let once = IdempotencyKey { session: self.session.unwrap_or(SessionId(0)), sequence: *sequence, floor };
                 // A command that does not round-trip is sent empty, and its response fails the run.
-                let Ok(payload) = &encoding.encode_checked(command) else { return Request::Command(Bytes::new()) };
-                Command::Apply { once: Some(once), version: M::required_version(command), encoding: *encoding, payload }
-                    .encode()
+                let payloads: Result<Vec<_>, _> = commands.iter().map(|it| encoding.encode_checked(it)).collect();
+                let Ok(payloads) = payloads else { return Request::Command(Bytes::new()) };
+                encode(once, M::required_version(&commands[0]), *encoding, &payloads)
             }
             Pending::Query(query) => {
                 let query: Bytes = Query::Ask(&Encoding::Lossless.encode_checked(query).unwrap_or_default()).encode();
@@ -289,8 +331,8 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
         let is_command = !matches!(pending, Some(Pending::Query(_)));
         match (pending, response) {
             (Some(Pending::Open), _) => self.session = Some(SessionId(reply.index.0)),
-            (Some(Pending::Command(command, sequence, encoding)), _) => {
-                return self.command_answered(command, (sequence, encoding), reply.index, response);
+            (Some(Pending::Commands(commands, sequence, encoding)), _) => {
+                return self.entry_answered(commands, (sequence, encoding), reply.index, response);
             }
             (Some(Pending::Query(query)), Some(Response::Done(answer))) => {
                 let answer = Encoding::Lossless.decode::<(u64, _)>(answer);

@@ -327,6 +327,12 @@ impl World {
         let Some(effect) = running.state_queue.pop_front() else { return Ok(()) };
         match &effect {
             StateEffect::Apply { entries } => {
+                if let Some((index, _)) =
+                    entries.last().and_then(|run| run.iter().last()).filter(|(_, last)| last.is_filler())
+                {
+                    let what = format!("n{node} rests on the filler at {index}, and so claims a command that it lacks");
+                    return Err(Violation::new(Invariant::StateMachineSafety, what));
+                }
                 entries.iter().try_for_each(|run| self.check_applied_format(node, run.last()))?
             }
             StateEffect::InstallSnapshot { meta } => self.check_applied_format(node, meta.last_included_index)?,

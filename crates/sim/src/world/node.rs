@@ -175,7 +175,7 @@ impl World {
         Ok((machine, start))
     }
 
-    fn start_with(&mut self, node: usize, machine: Box<dyn StateMachine>, mut start: Start) -> Checked {
+    fn start_with(&mut self, node: usize, mut machine: Box<dyn StateMachine>, mut start: Start) -> Checked {
         if self.bug == Some(Bug::ForgetVote) {
             start.recovered.hard_state.voted_for = None;
         }
@@ -187,6 +187,9 @@ impl World {
         let term = start.recovered.hard_state.term;
         let options = self.replica_options(node, nonce);
         let mut replica = Replica::new(options, start, clock.read(self.now)).map_err(|error| broken(node, &error))?;
+        if coracle_typed::internal::Link::of(&mut *machine).is_some() {
+            replica.set_run_length(coracle_typed::wire::run_length);
+        }
         if self.shape.has_damage {
             replica.start_scrub();
         }

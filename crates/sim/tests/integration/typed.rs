@@ -48,6 +48,7 @@ fn counting<S: StateMachine + 'static>(open: impl Fn() -> S + 'static) -> TypedW
 #[test]
 fn c22_typed_commands_take_effect_once() {
     let report = run(20, || counting(|| Typed::new(Counter::default()))).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.milestones.of("typed: run answered") > 0);
     assert!(report.answered_from_session > 0 && report.snapshots_installed > 0, "{report:?}");
 }
 

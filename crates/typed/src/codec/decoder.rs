@@ -1,5 +1,5 @@
 //! The deserializer for [`Encoding::Lossless`](super::Encoding::Lossless). It walks options and containers, and leaves
-//! all scalars but short strings to `rmp-serde`.
+//! all scalars but the most common ones to `rmp-serde`.
 
 use std::any::type_name;
 
@@ -32,7 +32,7 @@ const BINARY: &str = "binary";
 /// option, because JSON drops the outer one. Such a type misreads a marked `nil`: it fails, or yields a value with
 /// other marks. Decoding then starts again, and ignores the marks for that type. Buffered binary data is retried as a
 /// list in the same way.
-#[inline]
+#[inline(always)]
 pub(super) fn decode<T>(bytes: &[u8], depth_max: usize) -> std::result::Result<Parsed<T>, String>
 where
     T: Serialize + DeserializeOwned,
@@ -162,6 +162,14 @@ impl<'de> Decoder<'de> {
         Some(Scalar::from_read_ref(scalar))
     }
 
+    /// Consumes the input up to the first `N` bytes of `rest`, and returns those.
+    #[inline]
+    fn take_chunk<const N: usize>(&mut self, rest: &'de [u8]) -> Option<[u8; N]> {
+        let (chunk, rest) = rest.split_first_chunk()?;
+        self.bytes = rest;
+        Some(*chunk)
+    }
+
     /// Consumes the next value if it is a map key that `convert` accepts. JSON stores all keys as strings, so a type
     /// may write numbers and read strings, or the reverse.
     #[inline]
@@ -238,12 +246,30 @@ macro_rules! integers {
     ($($method:ident: $type:ty => $visit:ident),*) => {$(
         #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-            if let Some(number) = self.key(|key| rmp::decode::read_str_from_slice(key).ok()?.0.parse::<$type>().ok()) {
-                return visitor.$visit(number);
+            #[inline(never)]
+            fn other<'de, V: Visitor<'de>>(decoder: &mut Decoder<'de>, visitor: V) -> Result<V::Value> {
+                let parse = |key| rmp::decode::read_str_from_slice(key).ok()?.0.parse::<$type>().ok();
+                if let Some(number) = decoder.key(parse) {
+                    return visitor.$visit(number);
+                }
+                match decoder.scalar() {
+                    Some(mut scalar) => scalar.$method(visitor),
+                    None => decoder.any(visitor),
+                }
             }
-            match self.scalar() {
-                Some(mut scalar) => scalar.$method(visitor),
-                None => self.any(visitor),
+
+            // `rmp-serde` makes the same calls for up to 64 bits. A `Vec<u8>` comes here for each byte.
+            let bytes = self.bytes;
+            match bytes {
+                _ if size_of::<$type>() > 8 => other(self, visitor),
+                [small @ ..=0x7f, rest @ ..] | [0xcc, small, rest @ ..] => {
+                    self.bytes = rest;
+                    visitor.visit_u8(*small)
+                }
+                [0xcd, rest @ ..] if let Some(number) = self.take_chunk(rest) => visitor.visit_u16(u16::from_be_bytes(number)),
+                [0xce, rest @ ..] if let Some(number) = self.take_chunk(rest) => visitor.visit_u32(u32::from_be_bytes(number)),
+                [0xcf, rest @ ..] if let Some(number) = self.take_chunk(rest) => visitor.visit_u64(u64::from_be_bytes(number)),
+                _ => other(self, visitor),
             }
         }
     )*};
@@ -307,13 +333,21 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor.visit_newtype_struct(self)
     }
 
+    #[inline]
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if let [0xc4, len, rest @ ..] = self.bytes
+            && let Some((short, rest)) = rest.split_at_checked(usize::from(*len))
+        {
+            self.bytes = rest;
+            return visitor.visit_borrowed_bytes(short);
+        }
         match self.scalar() {
             Some(mut scalar) => scalar.deserialize_any(visitor),
             None => self.any(visitor),
         }
     }
 
+    #[inline]
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         self.deserialize_bytes(visitor)
     }

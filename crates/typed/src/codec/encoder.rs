@@ -1,5 +1,5 @@
 //! The serializer for [`Encoding::Lossless`](super::Encoding::Lossless). It arranges options and containers, and leaves
-//! all scalars to `rmp-serde`.
+//! all scalars but `u8` to `rmp-serde`.
 
 use rmp_serde::{MSGPACK_EXT_STRUCT_NAME, encode::Error};
 use serde::{
@@ -96,9 +96,19 @@ impl<'a> Serializer for Encoder<'a> {
     type SerializeStructVariant = Container<'a>;
 
     scalars!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
-    scalars!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
+    scalars!(serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
     scalars!(serialize_bool: bool, serialize_f32: f32, serialize_f64: f64);
     scalars!(serialize_char: char, serialize_str: &str, serialize_bytes: &[u8]);
+
+    /// Writes the same bytes as `rmp-serde`. A `Vec<u8>` comes here for each byte.
+    #[inline]
+    fn serialize_u8(self, value: u8) -> Result {
+        if value > 0x7f {
+            self.out.push(0xcc);
+        }
+        self.out.push(value);
+        Ok(())
+    }
 
     fn serialize_i128(self, value: i128) -> Result {
         match (i64::try_from(value), u64::try_from(value)) {

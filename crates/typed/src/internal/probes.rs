@@ -5,9 +5,13 @@ coracle_storage::internal::simulator::declare_probes! {
     VERSION_NOT_ACCEPTED: Mark;
     /// An entry raises the state's version.
     STATE_MIGRATED: Mark;
+    /// A run is a retry, or its session rejects it.
+    RUN_NOT_ADMITTED: Mark;
 
     /// A replica continues although it has lost a field.
     LOST_FIELD_IGNORED: Bug;
     /// A field that this release has removed suspends the replica.
     REMOVAL_SUSPENDS: Bug;
+    /// Only the last command in a repeated run is recorded as having no effect.
+    REPEATED_RUN_IN_FEED: Bug;
 }

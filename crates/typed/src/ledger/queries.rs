@@ -1,14 +1,17 @@
 //! Answers queries, except for the part that needs the application.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use coracle_core::Index;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::Ledger;
+use super::{Ledger, put_response};
 use crate::{
     codec::Encoding,
     wire::{Ineffective, Query, Response},
 };
+
+/// Initial buffer capacity for an answer.
+const ANSWER_BYTES: usize = 64;
 
 /// The work that a query leaves to the caller.
 pub enum Asked<Q> {
@@ -24,7 +27,7 @@ pub enum Asked<Q> {
 
 impl Ledger {
     /// Decodes a query.
-    pub fn query<Q: Serialize + DeserializeOwned>(&mut self, query: &[u8]) -> Asked<Q> {
+    pub fn query<Q: Serialize + DeserializeOwned>(&self, query: &[u8]) -> Asked<Q> {
         Asked::Done(match Query::decode(query) {
             Some(Query::Version) if self.options.migrates_early && self.encoding == Encoding::Lossless => {
                 self.encode(&self.version())
@@ -51,11 +54,13 @@ impl Ledger {
     }
 
     /// Encodes the answer to an application's query.
-    pub fn answer(&mut self, applied: Index, answer: &impl Serialize) -> Bytes {
+    pub fn answer(&self, applied: Index, answer: &impl Serialize) -> Bytes {
         self.encode(&(applied.0, answer))
     }
 
-    fn encode(&mut self, answer: &impl Serialize) -> Bytes {
-        self.respond(Encoding::Lossless, answer, usize::MAX, &mut BytesMut::new())
+    fn encode(&self, answer: &impl Serialize) -> Bytes {
+        let mut out = Vec::with_capacity(ANSWER_BYTES);
+        put_response(Encoding::Lossless, answer, usize::MAX, &mut out);
+        out.into()
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 
 impl Ledger {
     /// Applies an entry that stores the initial state. The first one wins, unless a command has overtaken it.
-    pub(super) fn initialize<'a, C>(&mut self, after: Index, state: &'a [u8]) -> Step<'a, C> {
+    pub(super) fn initialize<'a>(&mut self, after: Index, state: &'a [u8]) -> Step<'a> {
         let reply = Response::Done(&[]).encode();
         if self.status.initial.recorded == Some(Recorded::Stored) || self.changed != after {
             return Step::Reply(reply);
@@ -27,7 +27,7 @@ impl Ledger {
     }
 
     /// Applies an entry that declares the initial state. Only the first one counts.
-    pub(super) fn declare<'a, C>(&mut self, index: Index, state: &'a [u8]) -> Step<'a, C> {
+    pub(super) fn declare<'a>(&mut self, index: Index, state: &'a [u8]) -> Step<'a> {
         let reply = Response::Done(&[]).encode();
         if self.status.initial.recorded != Some(Recorded::Nothing) {
             return Step::Reply(reply);

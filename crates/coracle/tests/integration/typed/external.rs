@@ -314,3 +314,20 @@ async fn c20_external_state_is_suspended_before_an_added_field_until_it_is_upgra
     cluster.restart(2).await;
     assert_eq!(disks[2].lock().count, 116);
 }
+
+#[tokio::test(start_paused = true)]
+async fn c22_run_survives_failed_transactions_and_a_panic_names_its_command() {
+    let (cluster, disks) = start().await;
+    let leader = cluster.leader().await;
+    let counter = handle(&cluster, leader);
+    counter.propose(1).await.unwrap();
+    let together = |amounts: [u64; 4]| futures_util::future::join_all(amounts.map(|amount| counter.propose(amount)));
+    disks[leader].lock().faults = vec!["after the commit", "before the commit", "apply"];
+    assert_eq!(together([1; 4]).await, [2, 3, 4, 5].map(Ok));
+
+    let last = cluster.node(leader).status().last_index;
+    together([1, 1, 13, 1]).await;
+    let reason = cluster.node(leader).stopped().await.to_string();
+    let end = cluster.node(leader).status().last_index;
+    assert!(end >= last.plus(4) && reason.contains(&format!("skip_entry(Index({}))", end.prev())), "{reason}");
+}

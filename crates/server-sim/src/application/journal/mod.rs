@@ -2,6 +2,7 @@
 
 mod releases;
 mod requests;
+mod runs;
 
 use std::collections::BTreeSet;
 

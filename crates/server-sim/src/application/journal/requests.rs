@@ -1,5 +1,7 @@
 //! The requests that the application executes on the journal.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use coracle::{
     Consistency, Node,
@@ -10,7 +12,7 @@ use coracle::{
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::{Application, Command, Entry, FirstJournal, GROUP, Journal, Line, SecondJournal};
+use super::{Application, Command, Entry, FirstJournal, GROUP, Journal, Line, SecondJournal, runs};
 use crate::{
     clients::{Failure, Outcome},
     shape::millis,
@@ -24,6 +26,11 @@ pub(crate) enum Request {
     Propose(Command),
     /// Like `Propose`, without a session or retries.
     ProposeAtMostOnce(Command),
+    /// Proposes commands that reply with their line at the same time, so that they form runs. Each is cancelled after
+    /// its time, if it has one. Returns the replies.
+    ProposeTogether(Vec<(Command, Option<Duration>)>),
+    /// Checks a subscription to this many of the last entries against the replica's state.
+    Subscribe(usize),
     /// Returns the journal, with a linearizable query.
     Read,
     /// Returns the replica's own journal.
@@ -89,8 +96,10 @@ impl Application {
                 let reply = journal.propose_at_most_once(convert::<J>(&command)?);
                 return Ok(Vec::from_iter(reply.await?));
             }
-            Request::Read => return Ok(lines(journal.query(()).await?)),
-            Request::ReadStale => return Ok(lines(journal.with_consistency(Consistency::Stale).query(()).await?)),
+            Request::ProposeTogether(commands) => return Ok(runs::propose_together(&journal, &commands).await),
+            Request::Subscribe(depth) => return runs::check_subscription(&journal, depth).await.map(|()| Vec::new()),
+            Request::Read => return Ok(lines(runs::read(&journal).await?)),
+            Request::ReadStale => return Ok(lines(runs::read(&journal.with_consistency(Consistency::Stale)).await?)),
             Request::Changes => return Ok(changes(&journal).await),
             Request::Restore(group) => {
                 return self.restore(&node, &journal, group).await.map_err(|error| self.failure(error));
