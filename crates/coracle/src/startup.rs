@@ -108,7 +108,9 @@ impl Node {
                 self.shutdown().await;
                 return Err(BuildError::Stopped(coracle_node::StopReason::Application(reason)));
             }
-            if status.applied_index >= committed.min(status.durable_index) || status.is_state_behind {
+            if status.applied_index.plus(status.waiting_fillers) >= committed.min(status.durable_index)
+                || status.is_state_behind
+            {
                 break;
             }
             if self.wait_until_applied(self.id(), committed, CHECK_INTERVAL).await.is_err() {

@@ -5,10 +5,10 @@ use core::mem;
 
 use bytes::Bytes;
 
-use crate::{Entry, EntryBatch, EntryBatches, EntryKind};
+use crate::{Entry, EntryBatch, EntryBatches, EntryKind, Index};
 
 /// A filler's data.
-pub(crate) const FILLER: &[u8] = &[4];
+const FILLER: &[u8] = &[4];
 
 impl Entry {
     /// Creates a filler. A run of `k` commands at index `i` follows `k - 1` fillers, and owns their indexes.
@@ -39,6 +39,12 @@ impl FillerGate {
         if self.held.is_empty() && !ends_with_filler { entries } else { self.split(&entries) }
     }
 
+    /// Returns the number of held fillers if they directly follow `index`, and otherwise 0.
+    pub(crate) fn held_after(&self, index: Index) -> u64 {
+        let is_next = self.held.first().is_some_and(|batch| batch.first() == index.next());
+        self.held.last().filter(|_| is_next).map_or(0, |last| last.last().0 - index.0)
+    }
+
     #[cold]
     fn split(&mut self, entries: &[EntryBatch]) -> EntryBatches {
         let mut all = mem::take(&mut self.held);
@@ -59,7 +65,7 @@ impl FillerGate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Index, Term};
+    use crate::Term;
 
     /// Passes entries from `first` on, in which `.` is a filler. Returns the indexes that come out.
     fn pass(gate: &mut FillerGate, first: u64, entries: &str) -> Vec<u64> {
@@ -74,6 +80,7 @@ mod tests {
         assert_eq!(pass(&mut gate, 1, "..x"), [1, 2, 3]);
         assert_eq!(pass(&mut gate, 4, "x.."), [4]);
         assert!(pass(&mut gate, 7, ".").is_empty());
+        assert_eq!([3, 4].map(|applied| gate.held_after(Index(applied))), [0, 3]);
         assert_eq!(pass(&mut gate, 8, ".x."), [5, 6, 7, 8, 9]);
         assert_eq!(pass(&mut gate, 11, "x"), [10, 11]);
     }

@@ -58,14 +58,20 @@ impl PendingRequests {
 
     /// Admits a forwarded request. [`PendingRequests::finish_forwarded`] ends it.
     pub(crate) fn admit_forwarded(&mut self, weight: u16, bytes: usize) -> Result<(), AdmitError> {
-        // The limits bound the total and not one request. A larger request is admitted when there is no other.
-        let fits = |held: usize, more, max| held == 0 || held.saturating_add(more) <= max;
-        if !fits(self.count, weight.into(), self.count_max) || !fits(self.bytes, bytes, self.bytes_max) {
+        // `bytes_max` bounds the total and not the size of one request. A larger request is admitted when there is no
+        // other.
+        let fits = self.bytes == 0 || self.bytes.saturating_add(bytes) <= self.bytes_max;
+        if self.count + self.charge(weight) > self.count_max || !fits {
             return Err(AdmitError::Full);
         }
-        self.count += usize::from(weight);
+        self.count += self.charge(weight);
         self.bytes += bytes;
         Ok(())
+    }
+
+    /// Returns the share of the limit that a request of this weight takes. A run must not need an idle replica.
+    fn charge(&self, weight: u16) -> usize {
+        usize::from(weight).min(self.count_max.div_ceil(2))
     }
 
     /// Stops counting the bytes of a command or query that was passed on.
@@ -82,7 +88,7 @@ impl PendingRequests {
 
     /// Ends a forwarded request.
     pub(crate) fn finish_forwarded(&mut self, weight: u16) {
-        self.count = self.count.saturating_sub(weight.into());
+        self.count = self.count.saturating_sub(self.charge(weight));
     }
 
     /// Cancels a client request, so that it gets no reply.

@@ -174,8 +174,6 @@ impl History {
             }
             size += record.len();
         }
-        // A migration precedes its whole run here, but its command need not be the first.
-        changes.sort_by_key(|(record, ..)| record.index);
         Ok(changes)
     }
 }

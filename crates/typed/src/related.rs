@@ -31,7 +31,7 @@ pub(crate) struct Sample(Vec<u8>);
 
 impl Sample {
     pub(crate) fn set(&mut self, command: &[u8]) {
-        if (1..=SAMPLE_BYTES_MAX).contains(&command.len()) {
+        if command.len() <= SAMPLE_BYTES_MAX {
             command.clone_into(&mut self.0);
         }
     }

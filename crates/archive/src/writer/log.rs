@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use coracle::{
     SubscriptionError,
-    core::{Entry, EntryBatch, EntryKind, Index, MemberRole, NodeId, Role, encoded_len},
+    core::{Entry, EntryBatch, EntryKind, FillerGate, Index, MemberRole, NodeId, Role, encoded_len},
     storage::internal::simulator::limit,
 };
 use tokio::time::{Instant, timeout};
@@ -118,8 +118,10 @@ impl Leader<'_> {
     /// Reads the applied entries until the segment is full. Returns `false` if the next one has been compacted.
     async fn fill(&self, pending: &mut Pending) -> bool {
         let applied = self.handle.status().applied_index;
-        while pending.next <= applied && !pending.is_full() {
-            let next = pending.next;
+        // A segment that ended with a filler would claim a command whose run is in the next one.
+        let mut gate = FillerGate::default();
+        let mut next = pending.next;
+        while next <= applied && !pending.is_full() {
             let read = || async {
                 match self.handle.read_entries(next, applied).await {
                     Err(SubscriptionError::Compacted { .. }) => Ok(None),
@@ -127,7 +129,8 @@ impl Leader<'_> {
                 }
             };
             let Some(entries) = self.retry(Task::Log, read).await else { return false };
-            pending.add(entries);
+            next = entries.last().map_or(next, |batch| batch.last().next());
+            pending.add(gate.pass(entries.into()).to_vec());
         }
         true
     }

@@ -21,7 +21,7 @@ use coracle_typed::{
 use super::{
     Position, RecoveryError, RestoredGroup,
     new_cluster::{FirstSnapshot, Target, group_id, membership_entry, reserve},
-    replay::{self, apply_log, has_command, open_key_values, readable_end},
+    replay::{self, apply_log, before_fillers, has_command, open_key_values, readable_end},
     restore::create_empty_store,
     start_position,
     stopped_node::BackupReader,
@@ -129,12 +129,13 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
         tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
     }
 
+    let data_index = before_fillers(&*log, group, machine.applied().applied, end)?;
     let link = Link::of(&mut *machine);
     let may_skip = link.as_ref().is_some_and(|link| !link.options().skips.is_empty());
     let format =
         memberships(&found).map(|membership| membership.format).chain(may_skip.then_some(CHECKED_FORMAT)).max();
     // Without its parent, every later restore would have to ask which of the two clusters is meant.
-    let record = former.as_ref().and_then(|former| ArchiveRecord::read(&former.archive_record).successor(end));
+    let record = former.as_ref().and_then(|former| ArchiveRecord::read(&former.archive_record).successor(data_index));
     let record = record.map(|record| record.to_bytes()).unwrap_or_default();
     let membership = target.new_membership(format.unwrap_or(1))?.with_archive_record(&record);
     let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
@@ -177,7 +178,7 @@ pub(super) fn recover_group(target: &mut Target, survivor: Survivor) -> Result<R
     let restart = snapshot.commit(group, start, membership)?;
     log.write(&[LogBatch { truncate_from: Some(found.base.index.next()), ..restart }])?;
     let index = start.index;
-    Ok(RestoredGroup { group: group.0, cluster, node, machine: owner, data_index: end, index, entries_lost })
+    Ok(RestoredGroup { group: group.0, cluster, node, machine: owner, data_index, index, entries_lost })
 }
 
 /// Lets a store that has lost acknowledged writes start again, once it has no vote in any cluster with other members.

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{EntryBatch, EntryKind, FillerGate, GroupId, Index, LogRead};
+use coracle_core::{Entry, EntryBatch, EntryKind, FillerGate, GroupId, Index, LogRead};
 use coracle_level::machine::{LevelMachine, LevelOptions};
 use coracle_replica::{Start, recover};
 use coracle_storage::{IncomingData, KvStore, LogStore, ScanRange, StateMachine, StorageError, Store};
@@ -60,6 +60,21 @@ pub(super) fn apply_log(
         }
     }
     Ok(())
+}
+
+/// Returns the last index up to `end` that is no filler. A state at `applied` does not rest on one.
+pub(super) fn before_fillers(
+    log: &dyn LogStore,
+    group: GroupId,
+    applied: Index,
+    mut end: Index,
+) -> Result<Index, StorageError> {
+    while end > applied
+        && read_entries(log, group, end, end)?.iter().flat_map(EntryBatch::entries).any(Entry::is_filler)
+    {
+        end = end.prev();
+    }
+    Ok(end)
 }
 
 /// Returns whether these entries include a matching command.

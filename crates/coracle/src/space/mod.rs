@@ -126,7 +126,7 @@ impl Space {
 /// Nothing tells which of an application's commands would shrink its state.
 fn typed_growth(entry: &[u8]) -> Growth {
     match Command::decode(entry) {
-        Some(Command::Apply { .. }) => Growth::Any,
+        Some(Command::Apply { .. } | Command::Run { .. }) => Growth::Any,
         Some(Command::Open(_) | Command::Touch(_)) => Growth::Small,
         _ => Growth::None,
     }
@@ -247,4 +247,21 @@ impl Node {
 
 async fn blocking(work: impl FnOnce() -> Result<u64> + Send + 'static) -> Result<u64> {
     tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Closed))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU16;
+
+    use coracle_level::store::{IdempotencyKey, SessionId};
+    use coracle_typed::wire::Items;
+
+    use super::*;
+
+    #[test]
+    fn c30_run_needs_room_like_a_single_command() {
+        let once = IdempotencyKey { session: SessionId(1), sequence: 1, floor: 0 };
+        let run = Command::Run { count: NonZeroU16::MIN, once, version: 1, commands: Items(&[0, 0, 0, 1, 7]) };
+        assert_eq!(typed_growth(&run.encode()), Growth::Any);
+    }
 }

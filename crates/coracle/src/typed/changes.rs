@@ -20,7 +20,7 @@ use super::{TypedError, TypedHandle, handle::decode_reply};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Change<C, R> {
-    /// The entry's index. A migration shares it with the command that requires it.
+    /// The call's index. A migration shares it with the command that requires it.
     pub index: Index,
     /// The log time that the state machine saw.
     pub time: LogTime,

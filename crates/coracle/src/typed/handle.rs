@@ -57,7 +57,7 @@ impl<M: Protocol> TypedHandle<M> {
     /// to retry it.
     ///
     /// Concurrent commands may be applied in any order. If the future is dropped, the command takes effect at most
-    /// once.
+    /// once. Commands that wait together are sent by a task on the current tokio runtime, which must keep running.
     ///
     /// # Errors
     /// Fails with [`TypedError::Unknown`] if the timeout expires after an attempt that may have succeeded. A command
@@ -101,7 +101,7 @@ impl<M: Protocol> TypedHandle<M> {
     }
 
     /// Replicates a command in a single attempt and without a session. It suits commands that are idempotent, or that
-    /// are better lost than late, such as samples. With concurrent callers, [`propose`](TypedHandle::propose) is faster.
+    /// are better lost than late, such as samples. Under load, [`propose`](TypedHandle::propose) is faster.
     ///
     /// The command is not retried, so the handle's timeout does not apply to it, but the node's
     /// [command timeout](crate::Builder::command_timeout) does. The reply is limited to 1 MiB.

@@ -56,9 +56,9 @@ impl Raft {
         if self.persistence.is_full {
             return self.reject_proposals(first, count, RejectReason::NoSpace);
         }
-        let run = EntryBatch::new(self.log.last_index().next(), self.term, entries);
-        let first_index = run.first().plus(fillers.into());
-        let bytes = run.size();
+        let batch = EntryBatch::new(self.log.last_index().next(), self.term, entries);
+        let first_index = batch.first().plus(fillers.into());
+        let bytes = batch.size();
         if leader.unapplied_bytes >= self.config.unapplied_bytes_max {
             // The state machine cannot keep up. More proposals would only increase its lag.
             return self.reject_proposals(first, count, RejectReason::Busy);
@@ -68,7 +68,7 @@ impl Raft {
         }
         leader.uncommitted_bytes += bytes;
         leader.proposals.push_back(ProposalBatch { first, count, first_index, fillers, bytes });
-        if self.log.append(run).is_err() {
+        if self.log.append(batch).is_err() {
             unreachable!("a command contains no membership");
         }
     }

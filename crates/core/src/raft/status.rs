@@ -66,6 +66,9 @@ pub struct Status {
     pub commit_index: Index,
     /// Index of the last applied entry.
     pub applied_index: Index,
+    /// Number of committed [fillers](crate::Entry::filler) right after `applied_index`, which wait for their run. Only
+    /// a follower's commit index can rest on one.
+    pub waiting_fillers: u64,
     /// Index of the current membership entry.
     pub membership_index: Index,
     /// Current membership.
@@ -122,6 +125,7 @@ impl Raft {
             is_full: self.is_full(),
             commit_index: self.commit_index,
             applied_index: self.applying.applied,
+            waiting_fillers: self.applying.gate.held_after(self.applying.applied),
             membership_index,
             membership: membership.clone(),
             peers: match &self.role {

@@ -117,7 +117,10 @@ fn c29_tie_is_broken_only_by_a_replica_that_has_kept_its_own_state() {
 #[test]
 fn c29_suspect_that_has_spread_its_state_does_not_overwrite_the_last_healthy_copy() {
     // Released formats must replay with their own verdict.
-    for (format, verdict) in [(19, Verdict::Rebuilding), (ClusterFormat::V0_2_0.number(), Verdict::Unconfirmed)] {
+    let draft = ClusterFormat::V0_2_0.number();
+    for (format, is_absent, verdict) in
+        [(19, false, Verdict::Rebuilding), (draft, false, Verdict::Unconfirmed), (draft, true, Verdict::Unconfirmed)]
+    {
         let members = voters(3).with_format(format);
         let mut table = Rounds::default();
         assert_eq!(judge(&mut table, &members, 2, false, &[2, 1, 1]).suspects, [1]);
@@ -129,7 +132,10 @@ fn c29_suspect_that_has_spread_its_state_does_not_overwrite_the_last_healthy_cop
         {
             table.apply(round, LogTime::ZERO, message, ClusterFormat::at_most(format));
         }
-        assert_eq!(judge(&mut table, &members, 1, false, &[2, 1, 0]).verdict, verdict);
+        if is_absent {
+            assert_eq!(judge(&mut table, &members, 1, false, &[2, 0, 0]).verdict, Verdict::Incomplete);
+        }
+        assert_eq!(judge(&mut table, &members, 1, false, &[2, 1, 2]).verdict, verdict);
     }
 }
 

@@ -44,7 +44,8 @@ impl Symptoms {
         }
         let is_committing = status.role == Role::Leader && status.commit_index < status.last_index;
         self.commit.for_next(status.commit_index, is_committing, now);
-        let is_applying = status.applied_index < status.commit_index.min(status.durable_index);
+        let is_applying =
+            status.applied_index.plus(status.waiting_fillers) < status.commit_index.min(status.durable_index);
         self.apply.for_next(status.applied_index, is_applying && !status.is_state_behind, now);
         // The durable index also stays below a damaged entry.
         let is_writing = status.is_disk_slow || status.durable_index < status.last_index && status.damaged_entries == 0;

@@ -227,5 +227,6 @@ fn has_replayed(node: &Node) -> bool {
     // cluster has done since. The exception is an only member that has withdrawn, which may never write another.
     let is_alone = matches!(node.withdrawal(), Some(Withdrawal::AddressInOtherCluster { .. }));
     let first = if is_alone { Index::ZERO } else { Index(2) };
-    has_joined && !status.is_state_behind && status.applied_index >= status.commit_index.max(first)
+    let applied = status.applied_index.plus(status.waiting_fillers);
+    has_joined && !status.is_state_behind && applied >= status.commit_index.max(first)
 }

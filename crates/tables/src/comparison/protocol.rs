@@ -304,11 +304,11 @@ impl Rounds {
         let (agreeing, differing): (Vec<u64>, Vec<u64>) =
             (with(Standing::Agrees).collect(), with(Standing::Differs).collect());
         let is_doubtful = self.confirm(&agreeing, round);
-        // A suspect's state, or a single copy, proves nothing against the replicas that differ from it.
+        // A suspect's state, or a single copy, proves nothing against the other replicas, even those that are absent now.
         if (is_doubtful || agreeing.len() == 1)
             && matches!(policy, Policy::Rebuild(format) if format >= ClusterFormat::V0_2_0)
         {
-            self.unconfirmed.extend(&differing);
+            self.unconfirmed.extend(members.iter().map(|member| member.id).filter(|id| !agreeing.contains(id)));
         }
         for id in &differing {
             self.suspects.entry(*id).or_default();

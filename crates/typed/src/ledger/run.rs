@@ -5,9 +5,9 @@
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use coracle_core::Index;
+use coracle_core::{ClusterFormat, Index};
 use coracle_storage::Result;
-use coracle_tables::session::IdempotencyKey;
+use coracle_tables::session::{IdempotencyKey, ReplyExpiry};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Ledger, Step, put_response};
@@ -23,6 +23,8 @@ const REPLIES_BYTES_MAX: usize = 1 << 30;
 /// Initial buffer capacity per reply.
 const REPLY_BYTES: usize = 16;
 
+const _: () = assert!(matches!(ReplyExpiry::FORMAT, ClusterFormat::V0_2_0), "`Ledger::has_runs` relies on this");
+
 /// A run in progress.
 pub struct Run<'a> {
     count: NonZeroU16,
@@ -30,18 +32,21 @@ pub struct Run<'a> {
     version: u32,
     commands: Items<'a>,
     remaining: ItemIter<'a>,
-    /// The index of the next command.
-    next: Index,
-    /// The latest command.
+    /// The current command's index.
+    index: Index,
+    /// The current command.
     pub(crate) payload: &'a [u8],
     /// [`Response::Done`] with the responses so far.
     response: Vec<u8>,
 }
 
 impl Run<'_> {
-    /// Returns the index of the command that has begun last, which is the one to skip after a panic.
-    pub fn index(&self) -> Index {
-        self.next.prev()
+    /// Moves on to the next command, and returns its index. Returns `None` after the last one.
+    #[inline]
+    pub fn advance(&mut self) -> Option<Index> {
+        self.payload = self.remaining.next()?;
+        self.index = self.index.next();
+        Some(self.index)
     }
 }
 
@@ -74,32 +79,33 @@ impl Ledger {
         let mut response = Vec::with_capacity(REPLY_BYTES * usize::from(count.get()));
         Response::Done(&[]).put(&mut response);
         let remaining = commands.into_iter();
-        Step::Run(Box::new(Run { count, once, version, commands, remaining, next: first, payload: &[], response }))
+        Step::Run(Box::new(Run {
+            count,
+            once,
+            version,
+            commands,
+            remaining,
+            index: first.prev(),
+            payload: &[],
+            response,
+        }))
     }
 
-    /// Like [`Ledger::begin`], for the run's next command that must be executed. Pass its reply to
-    /// [`Ledger::finish_in_run`]. Returns `None` after the last one.
+    /// Like [`Ledger::begin`], for the run's current command. Pass its reply to [`Ledger::finish_in_run`].
     ///
     /// # Errors
     /// See [`Ledger::begin`].
     #[inline(always)]
-    pub fn next_in_run<C: Serialize + DeserializeOwned>(&mut self, run: &mut Run<'_>) -> Result<Option<C>> {
-        for payload in run.remaining.by_ref() {
-            let index = run.next;
-            run.next = index.next();
-            let is_skipped = self.note_skip(index);
-            match self.accept(index, run.version, is_skipped, Encoding::Lossless, payload)? {
-                Ok(command) => {
-                    run.payload = payload;
-                    return Ok(Some(command));
-                }
-                Err(rejection) => {
-                    Items::put(&mut run.response, |out| out.extend_from_slice(&rejection));
-                    self.note_ineffective(index);
-                }
+    pub fn begin_in_run<C: Serialize + DeserializeOwned>(&mut self, run: &mut Run<'_>) -> Result<Option<C>> {
+        let is_skipped = self.note_skip(run.index);
+        match self.accept(run.index, run.version, is_skipped, Encoding::Lossless, run.payload)? {
+            Ok(command) => Ok(Some(command)),
+            Err(rejection) => {
+                Items::put(&mut run.response, |out| out.extend_from_slice(&rejection));
+                self.note_ineffective(run.index);
+                Ok(None)
             }
         }
-        Ok(None)
     }
 
     /// Records an executed command of a run.
@@ -112,8 +118,7 @@ impl Ledger {
 
     /// Returns the reply to a run's entry, which its session keeps for retries even if no command was executed.
     pub fn finish_run(&mut self, run: Run<'_>) -> Bytes {
-        let index = run.index();
-        let Run { count, once, version, commands, response, .. } = run;
+        let Run { index, count, once, version, commands, response, .. } = run;
         match self.changed < run_start(index, count) {
             true => self.sessions.keep_reply(index, once, &response),
             false => self.keep_reply(index, once, &response),
