@@ -304,7 +304,7 @@ impl Rounds {
         let (agreeing, differing): (Vec<u64>, Vec<u64>) =
             (with(Standing::Agrees).collect(), with(Standing::Differs).collect());
         let is_doubtful = self.confirm(&agreeing, round);
-        // A suspect's state, or a single copy, proves nothing against the other replicas, even those that are absent now.
+        // A suspect's state, or a single copy, proves nothing against the other replicas, even absent ones.
         if (is_doubtful || agreeing.len() == 1)
             && matches!(policy, Policy::Rebuild(format) if format >= ClusterFormat::V0_2_0)
         {
