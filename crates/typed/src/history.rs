@@ -92,7 +92,8 @@ impl Staged {
         response: &[u8],
     ) {
         let offset = self.bytes.len() as u64;
-        let (command_len, response_len) = (command.len() as u32, response.len() as u32);
+        let command_len = command.len() as u32;
+        let response_len = response.len() as u32;
         self.records.push(Record { index, time, version, cause, offset, command_len, response_len });
         self.bytes.extend_from_slice(command);
         self.bytes.extend_from_slice(response);
@@ -135,7 +136,8 @@ impl History {
 
     fn evict(&mut self, bytes_max: usize) {
         let excess = (self.bytes.len() + self.records.len() * size_of::<Record>()).saturating_sub(bytes_max);
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for record in &self.records {
             if bytes + count * size_of::<Record>() >= excess {
                 break;
@@ -165,7 +167,8 @@ impl History {
             let start = self.bytes.len() - (self.end - record.offset) as usize;
             let middle = start + record.command_len as usize;
             let copy = |range| self.bytes.range(range).copied().collect::<Vec<u8>>();
-            let (command, response) = (copy(start..middle), copy(middle..start + record.len()));
+            let command = copy(start..middle);
+            let response = copy(middle..start + record.len());
             match record.cause {
                 Cause::Run(_) => {
                     changes.extend(record.split(&command, &response).filter(|it| (from..below).contains(&it.0.index)))

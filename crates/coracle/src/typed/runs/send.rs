@@ -39,7 +39,8 @@ impl Sender {
         self.gather().await;
         let Some(Sealed { commands, mut places }) = self.seal() else { return };
         let Some(count) = NonZeroU16::new(places.len() as u16) else { return };
-        let (client, commands) = (&self.client, Items(&commands));
+        let client = &self.client;
+        let commands = Items(&commands);
         let run = |once| Command::Run { count, once, version, commands };
         let response = match count {
             NonZeroU16::MIN => client.propose(version, &commands.0[Items::HEAD_BYTES..], &options).await,

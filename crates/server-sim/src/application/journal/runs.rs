@@ -28,7 +28,8 @@ pub(super) async fn propose_together<J: Journal>(
 ) -> Vec<Line> {
     let propose = |(command, patience): &(Command, Option<Duration>)| {
         let reply = convert::<J>(command).ok().map(|command| journal.propose(command));
-        let (text, patience) = (command.text().clone(), *patience);
+        let text = command.text().clone();
+        let patience = *patience;
         async move {
             let reply = match patience {
                 // This leaves the run before it is sealed.
