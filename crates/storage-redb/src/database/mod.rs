@@ -316,7 +316,8 @@ impl Database {
             self.publish_sizes(&changed.usage);
             *writer = changed;
             Ok(())
-        })?;
+        })
+        .inspect_err(|error| file.backing.note_failure(error))?;
         values.delete_unreferenced(writer.usage.references.totals())
     }
 
@@ -374,10 +375,17 @@ impl Database {
         operation: &str,
         call: impl FnOnce() -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
-        catch_panic(&self.place, operation, call).map_err(|error| match self.file().backing.damage() {
-            Some(what) if !error.is_damage() => StorageError::damaged(&*self.place, what),
-            _ => error,
-        })
+        catch_panic(&self.place, operation, call).map_err(|error| self.explain(error))
+    }
+
+    /// Replaces a generic error with its cause, which the thread that met it may not have reported yet.
+    fn explain(&self, error: StorageError) -> StorageError {
+        let backing = &self.file().backing;
+        match (error, backing.damage(), backing.failure()) {
+            (error, Some(what), _) if !error.is_damage() => StorageError::damaged(&*self.place, what),
+            (StorageError::Stopped(_), _, Some(cause)) => StorageError::Stopped(cause.to_owned()),
+            (error, ..) => error,
+        }
     }
 }
 

@@ -76,11 +76,19 @@ pub(crate) struct Backing {
     is_detached: AtomicBool,
     /// The first damage that a read found. redb fails all later calls with a generic error.
     damage: OnceLock<String>,
+    /// Likewise, the first other error in an operation on the file or in a transaction.
+    failure: OnceLock<String>,
 }
 
 impl Backing {
     pub(crate) fn new(file: Arc<dyn DataFile>, has_checksums: bool) -> Arc<Backing> {
-        Arc::new(Backing { file, has_checksums, is_detached: AtomicBool::new(false), damage: OnceLock::new() })
+        Arc::new(Backing {
+            file,
+            has_checksums,
+            is_detached: AtomicBool::new(false),
+            damage: OnceLock::new(),
+            failure: OnceLock::new(),
+        })
     }
 
     /// Returns the same file for another redb instance.
@@ -108,6 +116,14 @@ impl Backing {
 
     pub(crate) fn damage(&self) -> Option<&str> {
         self.damage.get().map(String::as_str)
+    }
+
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+
+    pub(crate) fn note_failure(&self, error: &dyn fmt::Display) {
+        self.failure.get_or_init(|| error.to_string());
     }
 
     fn check_attached(&self) -> io::Result<()> {
@@ -223,18 +239,20 @@ impl Device {
     fn sync(&self) -> io::Result<()> {
         self.change(PAGE as u64, || self.file.write_pending())?;
         let named = |error: io::Error| io::Error::new(error.kind(), format!("sync {}: {error}", self.place));
-        self.file.sync().map_err(named)
+        self.file.sync().map_err(named).inspect_err(|error| self.backing.note_failure(error))
     }
 
     /// Runs a write, and retries it until there is space.
     fn change(&self, bytes: u64, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         self.backing.check_attached()?;
-        self.space.wait(bytes, write).inspect_err(|error| self.note_damage(error))
+        self.space.wait(bytes, write).inspect_err(|error| self.note(error))
     }
 
-    fn note_damage(&self, error: &io::Error) {
+    fn note(&self, error: &io::Error) {
         if is_damage(error) {
             self.backing.damage.get_or_init(|| error.to_string());
+        } else {
+            self.backing.note_failure(error);
         }
     }
 }
@@ -254,7 +272,7 @@ impl StorageBackend for Device {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        Ok(read_or_damage(&*self.file, out, offset).inspect_err(|error| self.note_damage(error))?)
+        Ok(read_or_damage(&*self.file, out, offset).inspect_err(|error| self.note(error))?)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {

@@ -68,6 +68,8 @@ pub(super) struct State {
     pub(super) full_segments: bool,
     /// Whether syncs fail for all files but the database.
     pub(super) failing_segments: bool,
+    /// Whether syncs of the database fail.
+    pub(super) failing_database: bool,
     /// Runs at the start of each sync, which lasts until it returns.
     pub(super) during_sync: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -282,7 +284,9 @@ impl DataFile for SimFile {
         let during_sync = self.disk.lock().during_sync.clone();
         during_sync.inspect(|run| run());
         let mut state = self.disk.lock();
-        if state.failing_segments && state.names[Path::new(PATH)] != self.number {
+        let is_database = state.names.get(Path::new(PATH)) == Some(&self.number);
+        let is_failing = if is_database { state.failing_database } else { state.failing_segments };
+        if is_failing {
             return Err(io::Error::other("a test"));
         }
         state.maybe_cut();

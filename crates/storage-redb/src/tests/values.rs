@@ -358,6 +358,21 @@ fn failed_sync_of_a_segment_stops_the_engine_before_it_commits() {
 }
 
 #[test]
+fn calls_after_a_failed_sync_name_it_before_the_engine_has_stopped() {
+    for fails_in_database in [true, false] {
+        let disk = SimDisk::default();
+        let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+        fill(&kv, 0..3, 1);
+        disk.lock().failing_database = fails_in_database;
+        disk.lock().failing_segments = !fails_in_database;
+        kv.write(vec![put(key(0), vec![2; VALUE_BYTES])], Index(2)).unwrap();
+        kv.flush().unwrap_err();
+        let error = engine.shared.database.read("read", || Err::<(), _>(redb::Error::PreviousIo)).unwrap_err();
+        assert!(error.to_string().contains("a test"), "{error}");
+    }
+}
+
+#[test]
 fn damaged_short_or_missing_segment_is_reported() {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
