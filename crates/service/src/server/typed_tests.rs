@@ -1,6 +1,13 @@
 //! Remote handles to a typed state machine.
 
-use std::time::Duration;
+use std::{
+    pin::pin,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use coracle::{
@@ -210,25 +217,51 @@ async fn c39_request_that_would_change_its_meaning_appends_nothing() {
     assert_eq!(same.query(serde_json::Value::Null).await, Ok(2));
 }
 
+/// A state machine whose command `true` does not finish until the test releases it.
+#[derive(Default, Serialize, Deserialize)]
+struct Held;
+
+static IS_HELD: AtomicBool = AtomicBool::new(false);
+static RELEASED: OnceLock<()> = OnceLock::new();
+
+impl TypedMachine for Held {
+    type Command = bool;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, holds: bool, _: &mut ApplyContext) {
+        if holds {
+            IS_HELD.store(true, Ordering::SeqCst);
+            RELEASED.wait();
+        }
+    }
+
+    fn query(&self, (): ()) {}
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_after_an_unknown_outcome() {
-    let cluster = TestCluster::start_with(3, typed).await;
+    let held = |_, builder: coracle::Builder| builder.state_machine(Typed::new(Held)).state_machine_name("counter");
+    let cluster = TestCluster::start_with(3, held).await;
     let accepting = cluster.follower().await;
-    let builder = |index| if index == accepting { grpc().typed::<Counter>() } else { grpc() };
+    let builder = |index| if index == accepting { grpc().typed::<Held>() } else { grpc() };
     let mut servers = serve_all(&cluster, builder).await;
-    let handle = counter::<Counter>(&servers, patient());
-    assert_eq!(handle.propose(ADD).await.unwrap(), "1");
+    let handle = counter::<Held>(&servers, patient());
+    handle.propose(false).await.unwrap();
 
-    (0..3).for_each(|index| cluster.stall_disk(index));
-    let last_index = || cluster.nodes().iter().map(|node| node.group().raft_status().last_index).max();
-    let before = last_index();
     let handle = handle.with_timeout(Duration::from_secs(10));
-    let (outcome, ()) = tokio::join!(handle.propose(ADD), async {
-        cluster.wait_until("the command to be appended", async || last_index() > before).await;
-        drop(servers.remove(accepting));
-    });
+    let mut proposal = pin!(handle.propose(true));
+    let applying = cluster.wait_until("the command to be committed", async || IS_HELD.load(Ordering::SeqCst));
+    let outcome = tokio::select! {
+        outcome = &mut proposal => outcome,
+        () = applying => {
+            drop(servers.remove(accepting));
+            proposal.await
+        }
+    };
     // Not earlier, because a dropped server can still deliver a reply while it shuts down.
-    cluster.heal();
+    RELEASED.get_or_init(|| ());
     assert!(matches!(outcome, Err(TypedError::Unknown(_))), "{outcome:?}");
 }
 
