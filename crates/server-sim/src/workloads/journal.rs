@@ -127,7 +127,7 @@ impl Journal {
                 4 => Request::Changes,
                 5 => Request::ProposeAtMostOnce(command),
                 6..=8 => together(client, &format!("{}/{serial}", client.number)),
-                9..=11 => Request::Subscribe(client.rng.usize(1..12)),
+                9..=11 => Request::Subscribe(client.rng.usize(1..40)),
                 _ => Request::Propose(command),
             };
             let host = client.any_host();

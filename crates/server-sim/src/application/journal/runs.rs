@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle::{
     Consistency,
     core::Index,
-    typed::{AppliedCommand, TypedHandle},
+    typed::{AppliedCommand, TypedError, TypedHandle},
 };
 use futures_util::{FutureExt, future::join_all};
 use parking_lot::Mutex;
@@ -68,21 +68,25 @@ pub(super) async fn read<J: Journal>(journal: &TypedHandle<J>) -> Outcome<Vec<En
 pub(super) async fn check_subscription<J: Journal>(journal: &TypedHandle<J>, depth: usize) -> Outcome<()> {
     let mut entries = read(&journal.with_consistency(Consistency::Stale)).await?;
     entries.retain(|entry| !entry.is_delayed);
-    let expected = &entries[entries.len().saturating_sub(depth)..];
+    let mut expected = &entries[entries.len().saturating_sub(depth)..];
     let Some(first) = expected.first() else { return Ok(()) };
     let mut subscription = journal.subscribe(Index(first.index));
     let compare = async {
-        for entry in expected {
-            let (index, text) = loop {
-                let AppliedCommand { index, command, .. } = subscription.next().await?.ok()?;
-                match serde_json::to_value(command).and_then(serde_json::from_value).ok()? {
-                    Command::AppendLater(_) => {}
-                    Command::Append(text) | Command::AppendCounted(text) => break (index, text),
+        while let Some((entry, rest)) = expected.split_first() {
+            let AppliedCommand { index, command, .. } = match subscription.next().await? {
+                Err(TypedError::Compacted { first_available, .. }) => {
+                    expected = &expected[expected.partition_point(|entry| entry.index < first_available.0)..];
+                    subscription = journal.subscribe(first_available);
+                    continue;
                 }
+                next => next.ok()?,
             };
+            let command = serde_json::to_value(command).and_then(serde_json::from_value).ok()?;
+            let (Command::Append(text) | Command::AppendCounted(text)) = command else { continue };
             if (index.0, &text) != (entry.index, &entry.text) {
                 violation(format_args!("a subscription has {text} at index {index}, instead of {entry:?}"));
             }
+            expected = rest;
         }
         count("journal subscriptions checked");
         Some(())
