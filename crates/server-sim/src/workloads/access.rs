@@ -60,10 +60,11 @@ fn knock(client: &mut Client) {
             for _ in 0..KNOCKS_MAX {
                 let reply = Redis::open(&client.clients, host).and_then(|mut redis| {
                     redis.send(&[vec!["CLIENT", "CONSISTENCY", "STALE"], vec!["GET", KEY]]);
-                    redis.receive().and_then(|_| redis.receive())
+                    redis.receive().ok();
+                    redis.receive()
                 });
                 match reply {
-                    Ok(Reply::Error(why)) if why.starts_with("NOAUTH") => break,
+                    Err(Failure::Denied(_)) => break,
                     Ok(Reply::Error(_)) | Err(_) => thread::sleep(KNOCK_PAUSE),
                     Ok(_) => violation(format_args!("n{host} allowed a read without credentials")),
                 }
