@@ -1,7 +1,7 @@
 //! The deserializer for [`Encoding::Lossless`](super::Encoding::Lossless). It walks options and containers, and leaves
 //! all scalars but the most common ones to `rmp-serde`.
 
-use std::any::type_name;
+use std::{any::type_name, hint::select_unpredictable};
 
 use rmp_serde::decode::{Error, ReadRefReader};
 use serde::{
@@ -170,6 +170,19 @@ impl<'de> Decoder<'de> {
         Some(*chunk)
     }
 
+    /// Consumes the next value if it is an integer in one of the two forms that `u8` has. A branch between them would
+    /// be mispredicted for half the bytes in compressed or encrypted data.
+    #[inline(always)]
+    fn take_u8(&mut self) -> Option<u8> {
+        let first = *self.bytes.first()?;
+        let is_wide = first == 0xcc;
+        let (value, rest) = self.bytes.get(usize::from(is_wide)..)?.split_first()?;
+        (select_unpredictable(is_wide, 0, first) <= 0x7f).then(|| {
+            self.bytes = rest;
+            *value
+        })
+    }
+
     /// Consumes the next value if it is a map key that `convert` accepts. JSON stores all keys as strings, so a type
     /// may write numbers and read strings, or the reverse.
     #[inline]
@@ -262,10 +275,8 @@ macro_rules! integers {
             let bytes = self.bytes;
             match bytes {
                 _ if size_of::<$type>() > 8 => other(self, visitor),
-                [small @ ..=0x7f, rest @ ..] | [0xcc, small, rest @ ..] => {
-                    self.bytes = rest;
-                    visitor.visit_u8(*small)
-                }
+                _ if let Some(small) = self.take_u8() => visitor.visit_u8(small),
+                _ if size_of::<$type>() == 1 => other(self, visitor),
                 [0xcd, rest @ ..] if let Some(number) = self.take_chunk(rest) => visitor.visit_u16(u16::from_be_bytes(number)),
                 [0xce, rest @ ..] if let Some(number) = self.take_chunk(rest) => visitor.visit_u32(u32::from_be_bytes(number)),
                 [0xcf, rest @ ..] if let Some(number) = self.take_chunk(rest) => visitor.visit_u64(u64::from_be_bytes(number)),

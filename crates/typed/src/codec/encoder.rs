@@ -1,6 +1,8 @@
 //! The serializer for [`Encoding::Lossless`](super::Encoding::Lossless). It arranges options and containers, and leaves
 //! all scalars but `u8` to `rmp-serde`.
 
+use std::hint::select_unpredictable;
+
 use rmp_serde::{MSGPACK_EXT_STRUCT_NAME, encode::Error};
 use serde::{
     Serialize, Serializer,
@@ -103,10 +105,11 @@ impl<'a> Serializer for Encoder<'a> {
     /// Writes the same bytes as `rmp-serde`. A `Vec<u8>` comes here for each byte.
     #[inline]
     fn serialize_u8(self, value: u8) -> Result {
-        if value > 0x7f {
-            self.out.push(0xcc);
-        }
-        self.out.push(value);
+        // A branch would be mispredicted for half the bytes in compressed or encrypted data.
+        let is_wide = value > 0x7f;
+        let end = self.out.len() + 1 + usize::from(is_wide);
+        self.out.extend_from_slice(&[select_unpredictable(is_wide, 0xcc, value), value]);
+        self.out.truncate(end);
         Ok(())
     }
 
