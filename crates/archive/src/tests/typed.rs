@@ -218,3 +218,26 @@ async fn index_inside_a_run_is_refused_with_the_nearest_valid_ones() {
     assert_eq!(restored_sum(bucket.archive().replay(Until::Index(before)), machine()).await, 1);
     assert_eq!(restored_sum(bucket.archive().replay(Until::Index(after)), machine()).await, 71);
 }
+
+#[tokio::test(start_paused = true)]
+async fn c40_full_segment_does_not_end_inside_a_run() {
+    const CALLERS: i64 = 1000;
+    const ROUNDS: i64 = 70;
+    let bucket = Bucket::default();
+    let archive = bucket.archive();
+    let machine = || Typed::new(Counter::default());
+    let cluster = TestCluster::start_with(1, move |_, it| it.state_machine(machine()).archive(archive.clone())).await;
+    sleep(5 * SECOND).await;
+    let counter = cluster.node(0).typed::<Counter>().unwrap();
+    let (start, _) = counter.query_with_index(()).await.unwrap();
+    for _ in 0..ROUNDS {
+        futures_util::future::try_join_all((0..CALLERS).map(|_| counter.propose(1))).await.unwrap();
+    }
+    let (end, _) = counter.query_with_index(()).await.unwrap();
+    sleep(15 * SECOND).await;
+
+    let ends = bucket.names(".log").into_iter().map(|name| crate::name::Name::parse(&name).unwrap().end());
+    let full = ends.filter(|index| (start.next()..end).contains(index)).max().unwrap();
+    let sum = restored_sum(bucket.archive().replay(Until::Index(full)), machine()).await;
+    assert!((49_000..CALLERS * ROUNDS).contains(&sum), "{sum}");
+}

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coracle::{
     BuildError, Builder, Configuration, External, ExternalError, ExternalState, Groups, MemoryNetwork, Recovery,
     RecoveryError, RestoredGroup, StartError,
-    core::{Entry, EntryBatch, GroupId, Index, Term},
+    core::{Entry, EntryBatch, GroupId, HardState, Index, Term},
     level::machine::{LevelMachine, LevelOptions},
     open_store,
     prelude::*,
@@ -364,6 +364,25 @@ async fn recovery_keeps_unapplied_entries_and_can_be_rerun_after_any_failed_writ
         host.check_cluster(expected, Host::new(state())).await;
     })
     .await;
+}
+
+#[tokio::test]
+async fn c7_log_that_ends_before_its_run_starts_without_a_quorum_and_claims_no_filler_in_a_recovery() {
+    let hosts = [Host::new(State::Typed), Host::new(State::Typed)];
+    let nodes = pair(&hosts).await;
+    tokio::join!(nodes[0].shutdown(), nodes[1].shutdown());
+    let host = &hosts[0];
+    let (term, last) = nodes[0].log_end();
+    let log = host.store.log();
+    let hard_state = HardState { commit_index: last.plus(2), ..log.recover(GroupId(1), 0).unwrap().hard_state };
+    let fillers = EntryBatch::new(last.next(), term, [Entry::filler(), Entry::filler()]);
+    log.write(&[LogBatch { hard_state: Some(hard_state), ..LogBatch::append(GroupId(1), vec![fillers]) }]).unwrap();
+
+    let node = tokio::time::timeout(DEADLINE, host.start()).await.expect("the node starts").unwrap();
+    assert_eq!(node.status().applied_index, last);
+    node.shutdown().await;
+    assert_eq!(host.recover(host.store.clone()).unwrap().data_index, last);
+    host.check_cluster("ab", Host::new(State::Typed)).await;
 }
 
 /// Restarts a host's node a few times. Returns the first and the last term and index that it has issued.

@@ -331,3 +331,60 @@ async fn c22_run_survives_failed_transactions_and_a_panic_names_its_command() {
     let end = cluster.node(leader).status().last_index;
     assert!(end >= last.plus(4) && reason.contains(&format!("skip_entry(Index({}))", end.prev())), "{reason}");
 }
+
+/// An external state whose command `true` makes the decoder panic, except at the proposer.
+struct Fragile;
+
+#[derive(Serialize, Deserialize)]
+#[serde(from = "bool")]
+struct Breaks(bool);
+
+impl From<bool> for Breaks {
+    fn from(breaks: bool) -> Breaks {
+        assert!(!breaks || !std::thread::current().name().unwrap().starts_with("coracle-external"), "bad decoder");
+        Breaks(breaks)
+    }
+}
+
+impl TypedExternalState for Fragile {
+    type Command = Breaks;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    async fn recover(&mut self) -> Result<Vec<Record>, ExternalError> {
+        Ok(Vec::new())
+    }
+
+    async fn apply(&mut self, _: Breaks, _: &mut ApplyContext) -> Result<(), ExternalError> {
+        Ok(())
+    }
+
+    async fn commit(&mut self, _: &[RecordChange]) -> Result<(), ExternalError> {
+        Ok(())
+    }
+
+    async fn query(&mut self, (): ()) -> Result<(), ExternalError> {
+        Ok(())
+    }
+
+    async fn save(&mut self) -> Result<Box<dyn Read + Send>, ExternalError> {
+        Ok(Box::new(std::io::empty()))
+    }
+
+    async fn load(&mut self, _: &mut dyn Read, _: &[Record]) -> Result<(), ExternalError> {
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_in_the_decoder_names_its_command_in_a_run() {
+    let fragile = async |_, builder: Builder| builder.state_machine(TypedExternal::new(Fragile).await.unwrap());
+    let cluster = TestCluster::start_with(1, fragile).await;
+    let node = cluster.node(0);
+    let handle = node.typed::<TypedExternal<Fragile>>().unwrap();
+    handle.propose(Breaks(false)).await.unwrap();
+    futures_util::future::join_all([false, false, true, false].map(|breaks| handle.propose(Breaks(breaks)))).await;
+    let reason = node.stopped().await.to_string();
+    assert!(reason.contains(&format!("skip_entry(Index({}))", node.status().last_index.prev())), "{reason}");
+}
