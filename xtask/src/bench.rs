@@ -29,6 +29,8 @@ const REDIS: &str = "redis";
 const WAN: &str = "wan";
 /// Benchmark that needs the cargo feature of the same name.
 const EMBEDDED: &str = "embedded";
+/// Benchmark that needs the cargo feature `wide`.
+const TYPED: &str = "typed";
 /// Cargo profile for production binaries.
 const DIST: &str = "dist";
 /// Oldest etcd version to compare with, and a Debian release that packages it.
@@ -36,8 +38,6 @@ const ETCD_MIN: ((u32, u32), &str) = ((3, 5), "trixie");
 
 pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     let (name, mut args) = split_name(args);
-    // Accepted for compatibility. The server is always built with the `dist` profile.
-    args.retain(|arg| arg != "--optimized");
     let mut command = cargo();
     let uses_processes = PROCESS_BENCHMARKS.iter().any(|benchmark| name == *benchmark);
     let profile = if uses_processes { DIST } else { "release" };
@@ -48,6 +48,9 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     }
     if name == EMBEDDED {
         command.args(["--no-default-features", "--features", EMBEDDED]);
+    }
+    if name == TYPED {
+        command.args(["--no-default-features", "--features", "wide"]);
     }
     if uses_processes && !has_help_option(&args) {
         if name == CLUSTER && peers(&args).is_empty() {

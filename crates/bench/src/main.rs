@@ -18,6 +18,8 @@ enum Benchmark {
     Process(process::Options),
     #[cfg(feature = "typed")]
     Counts(process::counts::Options),
+    #[cfg(feature = "wide")]
+    Typed(process::wide::Options),
     #[cfg(feature = "cluster")]
     Cluster(cluster::Options),
     #[cfg(feature = "cluster")]
@@ -70,6 +72,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Process(options) => process::run(options),
         #[cfg(feature = "typed")]
         Benchmark::Counts(options) => process::counts::run(options),
+        #[cfg(feature = "wide")]
+        Benchmark::Typed(options) => process::wide::run(&options),
         #[cfg(feature = "cluster")]
         Benchmark::Cluster(options) => cluster::run(options),
         #[cfg(feature = "cluster")]

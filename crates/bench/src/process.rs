@@ -17,6 +17,8 @@ mod table;
 mod tally;
 #[cfg(feature = "typed")]
 mod typed;
+#[cfg(feature = "wide")]
+pub mod wide;
 
 use std::{
     error::Error,
@@ -93,13 +95,16 @@ const SETTINGS: Settings = Settings {
     entries_kept: 10_000,
 };
 
-/// An implementation with three nodes and a leader.
-trait Subject: Sized + Send + 'static {
-    /// Handle of a client.
-    type Client: Send + 'static;
-
+/// An implementation to measure.
+trait Subject: Running {
     /// Starts the nodes, and waits for a leader.
     fn start(settings: &Settings) -> impl Future<Output = Result<Self, Failure>> + Send;
+}
+
+/// Three nodes with a leader.
+trait Running: Sized + Send + 'static {
+    /// Handle of a client.
+    type Client: Send + 'static;
 
     /// Creates the client with this number, for the leader.
     fn client(&self, number: usize) -> Self::Client;
@@ -136,7 +141,7 @@ impl Threads {
     }
 }
 
-/// An implementation to measure.
+/// A [`Subject`] and its name.
 #[derive(Clone, Copy, Debug)]
 struct Kind {
     name: &'static str,
@@ -353,18 +358,24 @@ struct Done {
 
 /// Measures one run on new nodes, so that earlier runs have no influence.
 fn time<S: Subject>(plan: &Plan, load: Load) -> Result<Run, Failure> {
-    load.threads.runtime()?.block_on(time_clients::<S>(plan, load))
+    let timed =
+        async { time_clients(S::start(&load.settings).await?, load.clients, plan.warm_up, plan.duration).await };
+    load.threads.runtime()?.block_on(timed)
 }
 
-async fn time_clients<S: Subject>(plan: &Plan, load: Load) -> Result<Run, Failure> {
-    let subject = S::start(&load.settings).await?;
+async fn time_clients<S: Running>(
+    subject: S,
+    clients: usize,
+    warm_up: Duration,
+    duration: Duration,
+) -> Result<Run, Failure> {
     let phase = Arc::new(AtomicU8::new(WARMING_UP));
     let start_client = |number| tokio::spawn(run_client::<S>(subject.client(number), phase.clone()));
-    let tasks: Vec<_> = (0..load.clients).map(start_client).collect();
-    tokio::time::sleep(plan.warm_up).await;
+    let tasks: Vec<_> = (0..clients).map(start_client).collect();
+    tokio::time::sleep(warm_up).await;
     let (start, cpu) = (Instant::now(), ProcessTime::now());
     phase.store(MEASURED, Relaxed);
-    tokio::time::sleep(plan.duration).await;
+    tokio::time::sleep(duration).await;
     phase.store(OVER, Relaxed);
     let (took, cpu) = (start.elapsed(), cpu.elapsed());
     let mut done = Vec::new();
@@ -390,7 +401,7 @@ fn summary(done: Vec<Done>, took: Duration, cpu: Duration) -> Run {
 }
 
 /// Runs a client until the end of the run.
-async fn run_client<S: Subject>(mut client: S::Client, phase: Arc<AtomicU8>) -> Result<Done, Failure> {
+async fn run_client<S: Running>(mut client: S::Client, phase: Arc<AtomicU8>) -> Result<Done, Failure> {
     let mut done = Done::default();
     loop {
         let now = phase.load(Relaxed);

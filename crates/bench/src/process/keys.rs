@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle::prelude::*;
 use tokio::runtime::Handle;
 
-use super::{Failure, Settings, Subject, built::Nodes};
+use super::{Failure, Running, Settings, Subject, built::Nodes};
 use crate::payload;
 
 /// Number of keys at which requests begin.
@@ -52,9 +52,6 @@ pub(super) struct KeyNodes<O> {
 }
 
 impl<O: Operation> Subject for KeyNodes<O> {
-    /// A handle, its latest key, and the value of all keys.
-    type Client = (Level, u32, Bytes);
-
     async fn start(settings: &Settings) -> Result<Self, Failure> {
         let nodes = Nodes::start(settings, |builder| builder.runtime(Handle::current())).await?;
         let leader = nodes.leader().db();
@@ -63,6 +60,11 @@ impl<O: Operation> Subject for KeyNodes<O> {
         }
         Ok(KeyNodes { nodes, leader, operation: PhantomData })
     }
+}
+
+impl<O: Operation> Running for KeyNodes<O> {
+    /// A handle, its latest key, and the value of all keys.
+    type Client = (Level, u32, Bytes);
 
     fn client(&self, _: usize) -> Self::Client {
         (self.leader.clone(), 0, payload())

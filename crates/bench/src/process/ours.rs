@@ -10,7 +10,7 @@ use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
 use tokio::task::JoinSet;
 
-use super::{Failure, Settings, Subject};
+use super::{Failure, Running, Settings, Subject};
 use crate::{ENTRY_BYTES, payload};
 
 /// Maximum time for the first election.
@@ -48,8 +48,6 @@ pub(super) struct Ours {
 }
 
 impl Subject for Ours {
-    type Client = (Group, Bytes);
-
     async fn start(settings: &Settings) -> Result<Ours, Failure> {
         let network = MemoryNetwork::new();
         let mut starting = JoinSet::new();
@@ -74,6 +72,10 @@ impl Subject for Ours {
             nodes.iter().find(|node| node.id() == elected).cloned().ok_or("the leader is not one of the nodes")?;
         Ok(Ours { nodes, leader })
     }
+}
+
+impl Running for Ours {
+    type Client = (Group, Bytes);
 
     fn client(&self, _: usize) -> (Group, Bytes) {
         (self.leader.clone(), payload())

@@ -7,7 +7,7 @@ use coracle::prelude::*;
 use tokio::runtime::Handle;
 
 use super::{
-    Failure, Settings, Subject,
+    Failure, Running, Settings, Subject,
     built::Nodes,
     tally::{Caller, Tally},
 };
@@ -80,12 +80,14 @@ pub(super) struct TypedNodes<S> {
 }
 
 impl<S: Setup> Subject for TypedNodes<S> {
-    type Client = (TypedHandle<Tally>, Caller);
-
     async fn start(settings: &Settings) -> Result<Self, Failure> {
         let nodes = Nodes::start(settings, S::configure).await?;
         Ok(TypedNodes { leader: nodes.leader().typed()?, nodes, setup: PhantomData })
     }
+}
+
+impl<S: Setup> Running for TypedNodes<S> {
+    type Client = (TypedHandle<Tally>, Caller);
 
     fn client(&self, number: usize) -> Self::Client {
         (self.leader.clone(), Caller::new(number))

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::{log::Log, network::Network};
 use super::{
-    Failure, Medium, Settings, Subject,
+    Failure, Medium, Running, Settings, Subject,
     tally::{Caller, Tally},
 };
 
@@ -62,8 +62,6 @@ impl Display for Command {
 pub(super) struct OpenRaft(Vec<(Node, Machine)>);
 
 impl Subject for OpenRaft {
-    type Client = (Node, Caller);
-
     async fn start(settings: &Settings) -> Result<OpenRaft, Failure> {
         let config = Arc::new(config(settings).validate()?);
         let network = Network { nodes: Arc::new([const { OnceLock::new() }; 3]), medium: settings.medium };
@@ -80,6 +78,10 @@ impl Subject for OpenRaft {
         nodes[0].0.wait(Some(DEADLINE)).applied_index_at_least(Some(1), "the first node leads").await?;
         Ok(OpenRaft(nodes))
     }
+}
+
+impl Running for OpenRaft {
+    type Client = (Node, Caller);
 
     fn client(&self, number: usize) -> (Node, Caller) {
         (self.0[0].0.clone(), Caller::new(number))
