@@ -378,12 +378,12 @@ impl Database {
         catch_panic(&self.place, operation, call).map_err(|error| self.explain(error))
     }
 
-    /// Replaces a generic error with its cause, which the thread that met it may not have reported yet.
+    /// Adds the cause to a generic error, because the thread that met the cause may not have reported it yet.
     fn explain(&self, error: StorageError) -> StorageError {
         let backing = &self.file().backing;
         match (error, backing.damage(), backing.failure()) {
             (error, Some(what), _) if !error.is_damage() => StorageError::damaged(&*self.place, what),
-            (StorageError::Stopped(_), _, Some(cause)) => StorageError::Stopped(cause.to_owned()),
+            (StorageError::Stopped(what), _, Some(cause)) => StorageError::Stopped(format!("{what}: {cause}")),
             (error, ..) => error,
         }
     }

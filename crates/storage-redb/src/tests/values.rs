@@ -14,7 +14,7 @@ use std::{
 use coracle_core::{GroupId, Index};
 use coracle_storage::{Detail, KvEngine, KvOp, KvStore, ScanRange, StorageError};
 use proptest::prelude::*;
-use redb::ReadableTable;
+use redb::{ReadableTable, StorageBackend};
 
 use super::{
     GROUP,
@@ -25,7 +25,11 @@ use crate::{
     RedbEngine, RedbOptions,
     database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode, Part, journal, reader::Position, transaction::Transaction},
     engine::{Shared, collect::Pass, kv::RedbKv, rewrite::MARGIN_BYTES},
-    file::checksums::PAGE,
+    file::{
+        checksums::PAGE,
+        device::{Backing, Device},
+        disk::Disk,
+    },
     row::{self, Stored},
     value_log,
 };
@@ -358,18 +362,24 @@ fn failed_sync_of_a_segment_stops_the_engine_before_it_commits() {
 }
 
 #[test]
-fn calls_after_a_failed_sync_name_it_before_the_engine_has_stopped() {
-    for fails_in_database in [true, false] {
-        let disk = SimDisk::default();
-        let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
-        fill(&kv, 0..3, 1);
-        disk.lock().failing_database = fails_in_database;
-        disk.lock().failing_segments = !fails_in_database;
-        kv.write(vec![put(key(0), vec![2; VALUE_BYTES])], Index(2)).unwrap();
-        kv.flush().unwrap_err();
-        let error = engine.shared.database.read("read", || Err::<(), _>(redb::Error::PreviousIo)).unwrap_err();
-        assert!(error.to_string().contains("a test"), "{error}");
-    }
+fn device_records_a_failed_sync_before_redb_sees_it() {
+    let disk = SimDisk::default();
+    let backing = Backing::new(disk.create(PATH.as_ref()).unwrap(), false);
+    disk.lock().failing_database = true;
+    Device::new(backing.clone(), PATH, Default::default()).sync_data().unwrap_err();
+    assert_eq!(backing.failure(), Some("sync /simulated/state.redb: a test"));
+}
+
+#[test]
+fn generic_error_after_a_failed_transaction_names_the_cause() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    fill(&kv, 0..3, 1);
+    disk.lock().failing_segments = true;
+    kv.write(vec![put(key(0), vec![2; VALUE_BYTES])], Index(2)).unwrap();
+    kv.flush().unwrap_err();
+    let error = engine.shared.database.read("read", || Err::<(), _>(redb::Error::PreviousIo)).unwrap_err();
+    assert!(error.to_string().ends_with("a test"), "{error}");
 }
 
 #[test]
