@@ -1,7 +1,6 @@
 //! Remote handles to a typed state machine.
 
 use std::{
-    pin::pin,
     sync::{
         OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -224,6 +223,15 @@ struct Held;
 static IS_HELD: AtomicBool = AtomicBool::new(false);
 static RELEASED: OnceLock<()> = OnceLock::new();
 
+/// Releases the command when it is dropped.
+struct Hold;
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        RELEASED.get_or_init(|| ());
+    }
+}
+
 impl TypedMachine for Held {
     type Command = bool;
     type Reply = ();
@@ -251,17 +259,12 @@ async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_afte
     handle.propose(false).await.unwrap();
 
     let handle = handle.with_timeout(Duration::from_secs(10));
-    let mut proposal = pin!(handle.propose(true));
-    let applying = cluster.wait_until("the command to be committed", async || IS_HELD.load(Ordering::SeqCst));
-    let outcome = tokio::select! {
-        outcome = &mut proposal => outcome,
-        () = applying => {
-            drop(servers.remove(accepting));
-            proposal.await
-        }
-    };
-    // Not earlier, because a dropped server can still deliver a reply while it shuts down.
-    RELEASED.get_or_init(|| ());
+    // The command stays held to the end, because a dropped server can still deliver a reply while it shuts down.
+    let _hold = Hold;
+    let (outcome, ()) = tokio::join!(handle.propose(true), async {
+        cluster.wait_until("the command to be committed", async || IS_HELD.load(Ordering::SeqCst)).await;
+        drop(servers.remove(accepting));
+    });
     assert!(matches!(outcome, Err(TypedError::Unknown(_))), "{outcome:?}");
 }
 
