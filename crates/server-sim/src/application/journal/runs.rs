@@ -86,9 +86,9 @@ pub(super) async fn check_subscription<J: Journal>(journal: &TypedHandle<J>, dep
             if (index.0, &text) != (entry.index, &entry.text) {
                 violation(format_args!("a subscription has {text} at index {index}, instead of {entry:?}"));
             }
+            count("subscribed journal commands checked");
             expected = rest;
         }
-        count("journal subscriptions checked");
         Some(())
     };
     timeout(millis(300), compare).await.ok();
