@@ -29,8 +29,6 @@ const REDIS: &str = "redis";
 const WAN: &str = "wan";
 /// Benchmark that needs the cargo feature of the same name.
 const EMBEDDED: &str = "embedded";
-/// Benchmark that needs the cargo feature `wide`.
-const TYPED: &str = "typed";
 /// Cargo profile for production binaries.
 const DIST: &str = "dist";
 /// Oldest etcd version to compare with, and a Debian release that packages it.
@@ -48,9 +46,6 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     }
     if name == EMBEDDED {
         command.args(["--no-default-features", "--features", EMBEDDED]);
-    }
-    if name == TYPED {
-        command.args(["--no-default-features", "--features", "wide"]);
     }
     if uses_processes && !has_help_option(&args) {
         if name == CLUSTER && peers(&args).is_empty() {

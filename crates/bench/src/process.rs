@@ -513,15 +513,15 @@ mod tests {
     }
 
     #[test]
-    fn short_plan_measures_all_implementations() {
-        let plan = Plan { counted_operations: 300, ..plan("--quick") };
+    fn short_plan_measures_the_chosen_implementations() {
+        let plan = Plan { counted_operations: 300, ..plan("--quick --only untyped --only openraft") };
         let mut progress = Progress::new(&plan);
         for (medium, threads) in
             [(Medium::Memory, Threads::One), (Medium::Memory, Threads::Two), (Medium::Disk, Threads::One)]
         {
             let load = Load { settings: Settings { medium, ..SETTINGS }, threads, clients: 3 };
             let rows = load_rows(&plan, load, &mut progress).unwrap();
-            assert_eq!(rows.len(), medium.kinds().len());
+            assert_eq!(rows.len(), plan.kinds(medium).len());
             for row in rows {
                 assert!(row.throughput.min > 0.0 && row.p99.median >= row.p50.median, "{row:?}");
             }

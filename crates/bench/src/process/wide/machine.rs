@@ -18,7 +18,7 @@ use super::super::tally::Tally;
 /// Size of a row in a large state.
 const ROW_BYTES: usize = 1000;
 /// Approximate encoded size of an [`Order`].
-const ORDER_BYTES: usize = 100;
+pub(super) const ORDER_BYTES: usize = 100;
 
 /// The type of a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +62,14 @@ impl Payload {
             Shape::Nested => Payload::Nested((1_000_000..).take(bytes.div_ceil(ORDER_BYTES)).map(order).collect()),
         }
     }
+
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Payload::Bytes(bytes) => bytes.len(),
+            Payload::Text(text) => text.len(),
+            Payload::Nested(orders) => orders.len(),
+        }
+    }
 }
 
 /// Counts commands, and answers a query with its payload.
@@ -73,8 +81,8 @@ pub(super) struct Echo {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command {
-    /// Counts a command of this client.
-    Count(u32, Payload),
+    /// Counts a command of this client, if its payload has arrived with this length.
+    Count { client: u32, len: usize, payload: Payload },
     /// Adds this many bytes to the state.
     Grow(usize),
 }
@@ -88,7 +96,8 @@ impl TypedMachine for Echo {
 
     fn apply(&mut self, command: Command, context: &mut ApplyContext) -> u64 {
         match command {
-            Command::Count(client, _) => self.tally.apply(context.index().0, &client.to_le_bytes()),
+            Command::Count { len, payload, .. } if payload.len() != len => 0,
+            Command::Count { client, .. } => self.tally.apply(context.index().0, &client.to_le_bytes()),
             Command::Grow(bytes) => {
                 self.rows.resize(self.rows.len() + bytes / ROW_BYTES, "x".repeat(ROW_BYTES));
                 self.rows.len() as u64

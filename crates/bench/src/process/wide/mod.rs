@@ -6,6 +6,7 @@ mod machine;
 
 use std::{
     io::{self, Write},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -17,7 +18,7 @@ use coracle::{
 use coracle_service::{Port, Server};
 use tokio::time::Instant;
 
-use self::machine::{Command, Echo, Payload, Shape};
+use self::machine::{Command, Echo, ORDER_BYTES, Payload, Shape};
 use super::{
     Failure, Medium, Run, Running, SETTINGS, Settings, Threads,
     built::Nodes,
@@ -84,7 +85,8 @@ fn cases() -> Vec<Case> {
             cases.push(Case { is_query, place, clients: 8, bytes: 1_000_000, ..USUAL });
         }
         for shape in [Shape::Bytes, Shape::Text, Shape::Nested] {
-            cases.extend([10, 10_000].map(|bytes| Case { is_query, shape, bytes, ..USUAL }));
+            let least = if shape == Shape::Nested { ORDER_BYTES } else { 10 };
+            cases.extend([least, 10_000].map(|bytes| Case { is_query, shape, bytes, ..USUAL }));
             cases.extend((shape != Shape::Text).then_some(Case {
                 is_query,
                 clients: 8,
@@ -160,19 +162,22 @@ impl<M: Machine> Service<M> {
 
     /// Returns the longest time that a command waits while the leader takes a snapshot.
     async fn snapshot_pause(&self) -> Result<Duration, Failure> {
-        let mut longest = Duration::ZERO;
+        let is_taken = AtomicBool::new(false);
+        let snapshot = async {
+            let taken = self.nodes.leader().snapshot().await;
+            is_taken.store(true, Ordering::Relaxed);
+            Ok::<_, Failure>(taken?)
+        };
         let commands = async {
-            loop {
+            let mut longest = Duration::ZERO;
+            while !is_taken.load(Ordering::Relaxed) {
                 let start = Instant::now();
                 self.members[0].propose(Command::Grow(0)).await?;
                 longest = longest.max(start.elapsed());
             }
+            Ok(longest)
         };
-        let ended: Result<(), Failure> = tokio::select! {
-            failed = commands => failed,
-            taken = self.nodes.leader().snapshot() => Ok(taken.map(drop)?),
-        };
-        ended.map(|()| longest)
+        Ok(tokio::try_join!(snapshot, commands)?.1)
     }
 }
 
@@ -198,7 +203,7 @@ impl<M: Machine> Running for Service<M> {
             };
             return if answer.as_ref() == Ok(&worker.payload) { Ok(()) } else { Err("got a wrong answer".into()) };
         }
-        let command = Command::Count(worker.number, payload);
+        let command = Command::Count { client: worker.number, len: payload.len(), payload };
         let reply = match &worker.handle {
             Handle::Member(handle) => handle.propose(command).await?,
             Handle::Remote(handle) => handle.propose(command).await?,
@@ -207,6 +212,9 @@ impl<M: Machine> Running for Service<M> {
     }
 
     async fn finish(self, sent: &[u64]) -> Result<(), Failure> {
+        if !self.nodes.leader().is_leader() {
+            return Err("the leader has changed".into());
+        }
         let mut replicas = Vec::new();
         for member in &self.members {
             replicas.push(member.query(None).await?.err().ok_or("got no tally")?);
