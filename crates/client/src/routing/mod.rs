@@ -4,6 +4,7 @@ mod contact;
 pub(crate) mod discovery;
 mod leases;
 mod members;
+mod refusals;
 
 use std::{
     future::{Future, poll_fn},
@@ -21,7 +22,7 @@ use coracle_level::{
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
-use self::{leases::SnapshotLeases, members::Members};
+use self::{leases::SnapshotLeases, members::Members, refusals::Refusals};
 use crate::{
     ClientOptions,
     connection::{
@@ -235,10 +236,12 @@ impl Inner {
             let (endpoint, failure) = match self.ensure_cluster(deadline).await {
                 Err(error) => (error.endpoint, error.failure),
                 Ok(()) => {
-                    let endpoint = self.choose(&target);
+                    let is_refused = !history.refusals.is_empty();
+                    let other = is_refused.then(|| history.refusals.next_node(self.known())).flatten();
+                    let endpoint = other.unwrap_or_else(|| self.choose(&target));
                     // A request for one node must wait for it, whichever node leads. So must a request that the leader
                     // may have refused.
-                    let may_move = !matches!(target, Target::Node(_)) && !history.was_refused;
+                    let may_move = !matches!(target, Target::Node(_)) && !is_refused;
                     match self.checked_attempt(kind, may_move, deadline, &endpoint, &attempt).await {
                         Ok(response) => return Ok(response),
                         Err(failure) => (endpoint, failure),
@@ -246,6 +249,9 @@ impl Inner {
                 }
             };
             history.record(kind, &endpoint, &failure);
+            if let Some(why) = history.refusals.verdict(|| self.known()) {
+                return Err(Inner::final_error(&endpoint, Error::Unsupported(why).into(), history, None));
+            }
             let mut pause = backoff.next_pause();
             if let Failure::Error(Error::Busy { retry_after }) = failure {
                 pause = pause.max(retry_after);
@@ -386,7 +392,7 @@ pub(crate) fn backoff() -> Backoff {
 #[derive(Default)]
 struct History {
     may_have_taken_effect: bool,
-    was_refused: bool,
+    refusals: Refusals,
     /// The last out-of-space failure, with the node's address.
     no_space: Option<String>,
     /// The last reason that a node has given for being unavailable, with its address.
@@ -397,7 +403,7 @@ impl History {
     fn record(&mut self, kind: RequestKind, endpoint: &Endpoint, failure: &Failure) {
         let is_read = matches!(kind, RequestKind::Read | RequestKind::SlowRead);
         self.may_have_taken_effect |= !is_read && failure.has_unknown_outcome();
-        self.was_refused |= matches!(failure, Failure::Refused(_));
+        self.refusals.record(endpoint, failure);
         let described = || Some(format!("from {}: {}", endpoint.address, failure.reason()));
         match failure {
             Failure::Error(Error::NoSpace(_)) => self.no_space = described(),

@@ -14,7 +14,6 @@ use coracle_level::{
 };
 use coracle_typed::internal::Encoding;
 pub use coracle_typed::{Protocol, TypedError, internal::Consistency};
-use parking_lot::Mutex;
 use tonic::Response;
 
 use self::wire::{consistency_to_wire, key_to_wire, outcome_from_wire};
@@ -36,8 +35,6 @@ pub mod internal {
 
 /// Room in a message for everything except the command or query.
 const ENVELOPE_BYTES: usize = 256;
-/// Average number of refusals per node after which a request fails, even if some node has not answered.
-const REFUSALS_PER_NODE_MAX: usize = 3;
 
 /// A handle to a typed state machine in another process, with the same guarantees as a member's own handle. Cloning is
 /// cheap, and clones share their sessions, so keep one handle per process.
@@ -213,27 +210,17 @@ impl Machine {
         send: impl Fn(Arc<Endpoint>) -> F + Send + Sync,
     ) -> Result<T, Error> {
         let inner = &self.client.inner;
-        let refusals = &Mutex::new(Vec::new());
         let send = &send;
-        let attempt = |node: Arc<Endpoint>| {
-            async move {
-                replaced::check_node(inner, &node)?;
-                let why = match send(node.clone()).await {
-                    Err(Failure::Error(Error::Unsupported(why))) => why,
-                    // A node in another cluster responds like this too, and only its status tells.
-                    result @ Err(Failure::Error(Error::Unavailable(_))) => {
-                        node.contact.request_check();
-                        return result;
-                    }
-                    result => return result,
-                };
-                let mut refusals = refusals.lock();
-                refusals.push(node.address.clone());
-                let known = inner.known();
-                // A node that is down never refuses.
-                let is_last = known.iter().all(|node| refusals.contains(&node.address))
-                    || refusals.len() >= REFUSALS_PER_NODE_MAX * known.len();
-                Err(if is_last { Failure::Error(Error::Unsupported(why)) } else { Failure::Refused(why) })
+        let attempt = |node: Arc<Endpoint>| async move {
+            replaced::check_node(inner, &node)?;
+            match send(node.clone()).await {
+                Err(Failure::Error(Error::Unsupported(why))) => Err(Failure::Refused(why)),
+                // A node in another cluster responds like this too, and only its status tells.
+                result @ Err(Failure::Error(Error::Unavailable(_))) => {
+                    node.contact.request_check();
+                    result
+                }
+                result => result,
             }
         };
         inner.call(kind, target, attempt).await

@@ -268,6 +268,24 @@ async fn c21_handle_finds_the_node_that_accepts_and_never_reports_a_refusal_afte
     assert!(matches!(outcome, Err(TypedError::Unknown(_))), "{outcome:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_of_other_nodes_do_not_end_a_request_that_an_unavailable_node_would_accept() {
+    let hasty = |index, builder| typed(index, builder).options(|it| it.replica.leader_wait = Duration::from_millis(20));
+    let cluster = TestCluster::start_with(3, hasty).await;
+    let accepting = cluster.follower().await;
+    let builder = |index| if index == accepting { grpc().typed::<Counter>() } else { grpc() };
+    let servers = serve_all(&cluster, builder).await;
+    let handle = counter::<Counter>(&servers, patient());
+    handle.propose(ADD).await.unwrap();
+    let node = cluster.node(accepting);
+    cluster.isolate(accepting);
+    cluster.wait_until("the node to miss its leader", async || node.status().leader.is_none()).await;
+    let answer = handle.with_timeout(Duration::from_secs(5)).query(()).await;
+    assert!(matches!(answer, Err(TypedError::Unavailable(_))), "{answer:?}");
+    cluster.heal();
+    assert_eq!(handle.query(()).await, Ok(1));
+}
+
 /// A state machine whose only command needs its release's version.
 #[derive(Default, Serialize, Deserialize)]
 struct Release<const VERSION: u32>;
