@@ -64,7 +64,7 @@ async fn c26_rolling_upgrade_from_below_the_floor_stops_at_its_first_node() {
 }
 
 /// The switch counts the old keys, which a relabeled log would not.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn c26_stopped_cluster_switches_with_an_entry_while_one_member_is_down() {
     let cluster = TestCluster::start_with(3, |_, builder| builder.options(|it| it.replica.format_max = 3)).await;
     // More keys than the switch itself counts.
