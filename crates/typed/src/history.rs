@@ -79,10 +79,12 @@ pub type RawChange = (Record, Vec<u8>, Vec<u8>);
 pub(crate) struct Staged {
     records: Vec<Record>,
     bytes: Vec<u8>,
+    /// The last index whose change was dropped for lack of room.
+    dropped: Option<Index>,
 }
 
 impl Staged {
-    /// Adds a change, with its index, time and version.
+    /// Adds a change, with its index, time and version. Beyond `bytes_max`, the batch loses its oldest changes.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -90,17 +92,33 @@ impl Staged {
         cause: Cause,
         command: &[u8],
         response: &[u8],
+        bytes_max: usize,
     ) {
-        let offset = self.bytes.len() as u64;
         let command_len = command.len() as u32;
         let response_len = response.len() as u32;
-        self.records.push(Record { index, time, version, cause, offset, command_len, response_len });
+        let record = Record { index, time, version, cause, offset: 0, command_len, response_len };
+        if record.len() > bytes_max {
+            return self.drop_before(index.next());
+        }
+        if self.bytes.len() + record.len() > bytes_max {
+            self.drop_before(record.first());
+        }
+        self.records.push(Record { offset: self.bytes.len() as u64, ..record });
         self.bytes.extend_from_slice(command);
         self.bytes.extend_from_slice(response);
     }
 
+    /// Drops the changes before an entry's first index. Only that entry's migrations can remain, which have no bytes.
+    #[cold]
+    fn drop_before(&mut self, first: Index) {
+        self.records.retain(|record| record.index >= first);
+        self.records.iter_mut().for_each(|record| record.offset = 0);
+        self.bytes.clear();
+        self.dropped = Some(first.prev());
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.records.is_empty() && self.dropped.is_none()
     }
 }
 
@@ -119,8 +137,12 @@ impl History {
         History { known_from: if changed == Index::ZERO { changed } else { changed.next() }, ..History::default() }
     }
 
-    /// Appends a batch. Older changes are first evicted down to `bytes_max`, so the latest batch is always complete.
+    /// Appends a batch. Older changes are first evicted down to `bytes_max`, so that a reader can see the whole batch.
     pub(crate) fn append(&mut self, staged: &mut Staged, bytes_max: usize) {
+        if let Some(dropped) = staged.dropped.take() {
+            self.evict(0);
+            self.known_from = dropped.next();
+        }
         self.evict(bytes_max);
         staged.records.iter_mut().for_each(|record| record.offset += self.end);
         self.end += staged.bytes.len() as u64;
@@ -200,7 +222,7 @@ mod tests {
             for _ in 0..rng.usize(1..40) {
                 index = index.next();
                 let command = vec![rng.u8(..); rng.usize(..100)];
-                staged.push((index, LogTime::ZERO, 1), Cause::Wake, &command, &[]);
+                staged.push((index, LogTime::ZERO, 1), Cause::Wake, &command, &[], usize::MAX);
                 expected.push_back((index, command));
             }
             history.append(&mut staged, bytes_max);
@@ -209,5 +231,25 @@ mod tests {
             assert!(changes.map(|(record, command, _)| (record.index, command)).eq(expected.iter().cloned()));
             assert!(first == Index(1) || history.read(first.prev(), Index::MAX).unwrap_err() == first);
         }
+    }
+
+    #[test]
+    fn batch_beyond_its_limit_leaves_a_gap_but_keeps_a_migration_with_its_command() {
+        let mut history = History::default();
+        let mut staged = Staged::default();
+        let mut append = |changes: &[(u64, usize)]| {
+            for &(index, len) in changes {
+                let cause = if len == 0 { Cause::Migration } else { Cause::Command(Encoding::Lossless) };
+                staged.push((Index(index), LogTime::ZERO, 1), cause, &vec![index as u8; len], &[], 10);
+            }
+            assert!(!staged.is_empty());
+            history.append(&mut staged, 1000);
+            let first = history.read(Index::ZERO, Index::MAX).err().unwrap_or_default();
+            let changes = history.read(first, Index::MAX).unwrap();
+            (first.0, changes.into_iter().map(|(_, command, _)| command).collect::<Vec<_>>())
+        };
+        assert_eq!(append(&[(1, 4), (2, 6)]), (0, vec![vec![1; 4], vec![2; 6]]));
+        assert_eq!(append(&[(3, 6), (4, 0), (4, 5), (5, 1)]), (4, vec![vec![], vec![4; 5], vec![5]]));
+        assert_eq!(append(&[(6, 0), (6, 11)]), (7, vec![]));
     }
 }

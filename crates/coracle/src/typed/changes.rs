@@ -66,6 +66,9 @@ impl<M: Protocol> TypedHandle<M> {
     /// [`TypedError::Compacted`] if it needs an older one, or one from before the snapshot or external state with
     /// which the node started. Resume on another node then, or start again from
     /// [`query_with_index`](TypedHandle::query_with_index).
+    ///
+    /// A command whose reply could not be serialized ends the stream with [`TypedError::Codec`].
+    /// [`subscribe`](TypedHandle::subscribe) yields that command and its index, after which you can resume.
     pub fn changes(&self, from: Index) -> TypedChanges<M> {
         let start = (self.client.clone(), self.client.link.history_changed(), from);
         let batches = stream::try_unfold(start, |(client, mut changed, next)| async move {

@@ -26,6 +26,13 @@ const INEFFECTIVE_MAX: usize = 1 << 16;
 const NIL_RESPONSE: [u8; 2] = [0, NIL];
 /// Maximum capacity to retain for the reply encoding buffer.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
+/// Size of the replies that one batch returns directly. A replay's batch has up to 16 MiB of commands, whose replies
+/// could be larger than any memory.
+const BATCH_REPLY_BYTES_MAX: usize = 32 << 20;
+/// Size up to which a reply is returned directly even then, because a fetch would cost more.
+const SMALL_REPLY_BYTES_MAX: usize = 256;
+/// Size of the changes that one batch keeps, unless the history is larger. It fits the largest command and reply.
+const BATCH_CHANGE_BYTES_MAX: usize = REPLY_BYTES_MAX + (16 << 20);
 
 /// An application's command in the log.
 pub struct Call<'a> {
@@ -124,7 +131,7 @@ impl Ledger {
         let mut response = mem::take(&mut self.scratch);
         response.clear();
         put_response(call.encoding, reply, bytes_max, &mut response);
-        self.staged.push((index, self.time, call.version), Cause::Command(call.encoding), call.payload, &response);
+        self.stage(index, call.version, Cause::Command(call.encoding), call.payload, &response);
         if let Some(once) = call.once {
             self.keep_reply(index, once, &response);
             if let Some(user) = call.user {
@@ -132,7 +139,7 @@ impl Ledger {
             }
         }
         self.note_call();
-        let stand_in = self.stand_in(&response);
+        let stand_in = self.stand_in(&response, call.once.is_some());
         if response.capacity() > SCRATCH_BYTES_MAX {
             return stand_in.unwrap_or_else(|| response.into());
         }
@@ -155,15 +162,28 @@ impl Ledger {
         }
     }
 
-    /// Returns the response that the client gets instead of `response`, if any.
+    /// Adds a change to the feed.
+    #[inline(always)]
+    pub(super) fn stage(&mut self, index: Index, version: u32, cause: Cause, command: &[u8], response: &[u8]) {
+        let bytes_max = self.options.history_bytes.max(BATCH_CHANGE_BYTES_MAX);
+        self.staged.push((index, self.time, version), cause, command, response, bytes_max);
+    }
+
+    /// Returns the response that the client gets instead of `response`, if any. With `is_kept`, a session holds it.
     #[inline]
-    pub(super) fn stand_in(&self, response: &[u8]) -> Option<Bytes> {
+    pub(super) fn stand_in(&mut self, response: &[u8], is_kept: bool) -> Option<Bytes> {
         if !self.status.unconfirmed.is_empty() {
             // The response depends on a skip that the log may never confirm. The client retries.
             return Some(Response::Unconfirmed.encode());
         }
-        // The client fetches a large reply from its own replica.
-        (response.len() > DIRECT_REPLY_BYTES_MAX).then(|| Response::Stored.encode())
+        let bytes_max =
+            if self.reply_bytes < BATCH_REPLY_BYTES_MAX { DIRECT_REPLY_BYTES_MAX } else { SMALL_REPLY_BYTES_MAX };
+        if is_kept && response.len() > bytes_max {
+            // The client fetches the reply from its own replica.
+            return Some(Response::Stored.encode());
+        }
+        self.reply_bytes += response.len();
+        None
     }
 
     /// Returns the context for the call that the current entry makes.
@@ -251,7 +271,7 @@ impl Ledger {
 
     /// Records a call that has no command.
     fn record(&mut self, cause: Cause) {
-        self.staged.push((self.context.index(), self.time, self.context.version()), cause, &[], &[]);
+        self.stage(self.context.index(), self.context.version(), cause, &[], &[]);
         self.note_call();
     }
 

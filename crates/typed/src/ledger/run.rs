@@ -123,7 +123,7 @@ impl Ledger {
             true => self.sessions.keep_reply(index, once, &response),
             false => self.keep_reply(index, once, &response),
         }
-        self.staged.push((index, self.time, version), Cause::Run(count), commands.0, &response);
-        self.stand_in(&response).unwrap_or_else(|| response.into())
+        self.stage(index, version, Cause::Run(count), commands.0, &response);
+        self.stand_in(&response, true).unwrap_or_else(|| response.into())
     }
 }
