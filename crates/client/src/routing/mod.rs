@@ -236,12 +236,10 @@ impl Inner {
             let (endpoint, failure) = match self.ensure_cluster(deadline).await {
                 Err(error) => (error.endpoint, error.failure),
                 Ok(()) => {
-                    let is_refused = !history.refusals.is_empty();
-                    let other = is_refused.then(|| history.refusals.next_node(self.known())).flatten();
-                    let endpoint = other.unwrap_or_else(|| self.choose(&target));
+                    let endpoint = history.refusals.next_node(|| self.known()).unwrap_or_else(|| self.choose(&target));
                     // A request for one node must wait for it, whichever node leads. So must a request that the leader
                     // may have refused.
-                    let may_move = !matches!(target, Target::Node(_)) && !is_refused;
+                    let may_move = !matches!(target, Target::Node(_)) && history.refusals.latest().is_none();
                     match self.checked_attempt(kind, may_move, deadline, &endpoint, &attempt).await {
                         Ok(response) => return Ok(response),
                         Err(failure) => (endpoint, failure),
@@ -249,7 +247,7 @@ impl Inner {
                 }
             };
             history.record(kind, &endpoint, &failure);
-            if let Some(why) = history.refusals.verdict(|| self.known()) {
+            if let Some((endpoint, why)) = history.refusals.verdict(|| self.known()) {
                 return Err(Inner::final_error(&endpoint, Error::Unsupported(why).into(), history, None));
             }
             let mut pause = backoff.next_pause();
@@ -346,15 +344,18 @@ impl Inner {
     /// prevented another attempt.
     fn final_error(endpoint: &Endpoint, failure: Failure, history: History, waited: Option<Duration>) -> Error {
         let timed_out = waited.is_some();
-        let History { may_have_taken_effect, no_space, unavailable, .. } = history;
+        let History { may_have_taken_effect, no_space, unavailable, refusals } = history;
         // If all disks are full, there is no leader, and the last failure may be a mere timeout. The earlier one
         // explains more.
         let no_space = no_space.filter(|_| timed_out && !matches!(failure, Failure::Error(Error::NoSpace(_))));
         // A node that is down must not hide the reason that another one has given.
         let unavailable = unavailable.filter(|_| !matches!(failure, Failure::Error(_)));
+        let refused = refusals.latest().filter(|_| !matches!(failure, Failure::Refused(_)));
+        let refused = refused.map(|(node, why)| format!("from {}: {why}", node.address));
         let text = match &failure {
             _ if timed_out => {
-                let earlier = no_space.as_ref().or(unavailable.as_ref()).map(|it| format!("; earlier error {it}"));
+                let earlier = no_space.as_ref().or(refused.as_ref()).or(unavailable.as_ref());
+                let earlier = earlier.map(|it| format!("; earlier error {it}"));
                 let waited = waited.unwrap_or_default().as_millis();
                 let address = &endpoint.address;
                 let reason = failure.reason();
@@ -400,7 +401,7 @@ struct History {
 }
 
 impl History {
-    fn record(&mut self, kind: RequestKind, endpoint: &Endpoint, failure: &Failure) {
+    fn record(&mut self, kind: RequestKind, endpoint: &Arc<Endpoint>, failure: &Failure) {
         let is_read = matches!(kind, RequestKind::Read | RequestKind::SlowRead);
         self.may_have_taken_effect |= !is_read && failure.has_unknown_outcome();
         self.refusals.record(endpoint, failure);

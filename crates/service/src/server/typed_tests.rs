@@ -274,7 +274,7 @@ async fn refusals_of_other_nodes_do_not_end_a_request_that_an_unavailable_node_w
     let cluster = TestCluster::start_with(3, hasty).await;
     let accepting = cluster.follower().await;
     let builder = |index| if index == accepting { grpc().typed::<Counter>() } else { grpc() };
-    let servers = serve_all(&cluster, builder).await;
+    let mut servers = serve_all(&cluster, builder).await;
     let handle = counter::<Counter>(&servers, patient());
     handle.propose(ADD).await.unwrap();
     let node = cluster.node(accepting);
@@ -284,6 +284,10 @@ async fn refusals_of_other_nodes_do_not_end_a_request_that_an_unavailable_node_w
     assert!(matches!(answer, Err(TypedError::Unavailable(_))), "{answer:?}");
     cluster.heal();
     assert_eq!(handle.query(()).await, Ok(1));
+
+    servers.remove(accepting).shutdown().await;
+    let answer = handle.query(()).await;
+    assert!(matches!(answer, Err(TypedError::Refused(_))), "a node that is down is not awaited: {answer:?}");
 }
 
 /// A state machine whose only command needs its release's version.
