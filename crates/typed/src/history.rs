@@ -6,7 +6,7 @@ use coracle_core::{Index, LogTime};
 
 use crate::{
     codec::Encoding,
-    wire::{Items, Response, run_start},
+    wire::{Items, REPLY_BYTES_MAX, Response, run_start},
 };
 
 /// Limits for a single read.
@@ -14,6 +14,8 @@ const READ_CHANGES_MAX: usize = 256;
 const READ_BYTES_MAX: usize = 256 << 10;
 /// Capacity up to which a buffer is kept for the next batch.
 const SPARE_BYTES_MAX: usize = 256 << 10;
+/// Size by which a batch may exceed the history's budget. It fits the largest command with the largest reply.
+const BATCH_BYTES_MAX: usize = REPLY_BYTES_MAX + (16 << 20);
 
 /// The call that changed a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +86,7 @@ pub(crate) struct Staged {
 }
 
 impl Staged {
-    /// Adds a change, with its index, time and version. Beyond `bytes_max`, the batch loses its oldest changes.
+    /// Adds a change, with its index, time and version. `bytes_max` is the history's budget.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -97,24 +99,27 @@ impl Staged {
         let command_len = command.len() as u32;
         let response_len = response.len() as u32;
         let record = Record { index, time, version, cause, offset: 0, command_len, response_len };
-        if record.len() > bytes_max {
-            return self.drop_before(index.next());
-        }
-        if self.bytes.len() + record.len() > bytes_max {
-            self.drop_before(record.first());
+        if self.bytes.len() + record.len() > bytes_max.saturating_add(BATCH_BYTES_MAX) {
+            if record.len() > bytes_max.max(BATCH_BYTES_MAX) {
+                *self = Staged { dropped: Some(index), ..Staged::default() };
+                return;
+            }
+            self.drop_oldest(bytes_max.saturating_sub(record.len()));
         }
         self.records.push(Record { offset: self.bytes.len() as u64, ..record });
         self.bytes.extend_from_slice(command);
         self.bytes.extend_from_slice(response);
     }
 
-    /// Drops the changes before an entry's first index. Only that entry's migrations can remain, which have no bytes.
+    /// Keeps only the last changes that fit into `bytes_max`. A migration shares its command's offset and fate.
     #[cold]
-    fn drop_before(&mut self, first: Index) {
-        self.records.retain(|record| record.index >= first);
-        self.records.iter_mut().for_each(|record| record.offset = 0);
-        self.bytes.clear();
-        self.dropped = Some(first.prev());
+    fn drop_oldest(&mut self, bytes_max: usize) {
+        let excess = self.bytes.len().saturating_sub(bytes_max) as u64;
+        let count = self.records.partition_point(|record| record.offset < excess);
+        self.dropped = self.records.drain(..count).next_back().map(|last| last.index).or(self.dropped);
+        let start = self.records.first().map_or(self.bytes.len() as u64, |first| first.offset);
+        self.bytes.drain(..start as usize);
+        self.records.iter_mut().for_each(|record| record.offset -= start);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -234,13 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn batch_beyond_its_limit_leaves_a_gap_but_keeps_a_migration_with_its_command() {
+    fn batch_beyond_its_limit_keeps_its_last_changes_and_a_migration_with_its_command() {
+        const BUDGET: usize = 10;
         let mut history = History::default();
         let mut staged = Staged::default();
         let mut append = |changes: &[(u64, usize)]| {
             for &(index, len) in changes {
                 let cause = if len == 0 { Cause::Migration } else { Cause::Command(Encoding::Lossless) };
-                staged.push((Index(index), LogTime::ZERO, 1), cause, &vec![index as u8; len], &[], 10);
+                staged.push((Index(index), LogTime::ZERO, 1), cause, &vec![index as u8; len], &[], BUDGET);
             }
             assert!(!staged.is_empty());
             history.append(&mut staged, 1000);
@@ -249,7 +255,8 @@ mod tests {
             (first.0, changes.into_iter().map(|(_, command, _)| command).collect::<Vec<_>>())
         };
         assert_eq!(append(&[(1, 4), (2, 6)]), (0, vec![vec![1; 4], vec![2; 6]]));
-        assert_eq!(append(&[(3, 6), (4, 0), (4, 5), (5, 1)]), (4, vec![vec![], vec![4; 5], vec![5]]));
-        assert_eq!(append(&[(6, 0), (6, 11)]), (7, vec![]));
+        let overflowing = [(3, BATCH_BYTES_MAX), (4, 3), (5, 0), (5, 5), (6, 4)];
+        assert_eq!(append(&overflowing), (5, vec![vec![], vec![5; 5], vec![6; 4]]));
+        assert_eq!(append(&[(7, 0), (7, BATCH_BYTES_MAX + BUDGET + 1)]), (8, vec![]));
     }
 }

@@ -60,6 +60,8 @@ pub struct TypedWorkload<M: Protocol> {
     /// Number of commands so far, and the sequence numbers of those in progress.
     sequence: u64,
     sequences: BTreeSet<u64>,
+    /// The operations whose reply has stayed in the session once.
+    stored: BTreeSet<usize>,
     /// Number of final requests so far: a command, and then a query.
     final_requests: usize,
     history: Vec<Completed<M>>,
@@ -107,6 +109,7 @@ impl<M: Protocol> TypedWorkload<M> {
             pending: BTreeMap::new(),
             sequence: 0,
             sequences: BTreeSet::new(),
+            stored: BTreeSet::new(),
             final_requests: 0,
             history: Vec::new(),
             milestones: Counts::default(),
@@ -324,7 +327,9 @@ impl<M: Protocol> Workload for TypedWorkload<M> {
 
     fn answered(&mut self, operation: Operation, reply: &Reply) -> Result<Progress, Violation> {
         let response = Response::decode(&reply.data);
-        if matches!(response, Some(Response::SessionFull | Response::Unconfirmed)) {
+        // A batch returns only so many replies, and a retry gets the session's copy unless that is large itself.
+        let is_first_stored = response == Some(Response::Stored) && self.stored.insert(operation.0 as usize);
+        if is_first_stored || matches!(response, Some(Response::SessionFull | Response::Unconfirmed)) {
             return Ok(Progress::Retry);
         }
         let pending = self.pending.remove(&(operation.0 as usize));

@@ -31,8 +31,6 @@ const SCRATCH_BYTES_MAX: usize = 64 << 10;
 const BATCH_REPLY_BYTES_MAX: usize = 32 << 20;
 /// Size up to which a reply is returned directly even then, because a fetch would cost more.
 const SMALL_REPLY_BYTES_MAX: usize = 256;
-/// Size of the changes that one batch keeps, unless the history is larger. It fits the largest command and reply.
-const BATCH_CHANGE_BYTES_MAX: usize = REPLY_BYTES_MAX + (16 << 20);
 
 /// An application's command in the log.
 pub struct Call<'a> {
@@ -165,8 +163,7 @@ impl Ledger {
     /// Adds a change to the feed.
     #[inline(always)]
     pub(super) fn stage(&mut self, index: Index, version: u32, cause: Cause, command: &[u8], response: &[u8]) {
-        let bytes_max = self.options.history_bytes.max(BATCH_CHANGE_BYTES_MAX);
-        self.staged.push((index, self.time, version), cause, command, response, bytes_max);
+        self.staged.push((index, self.time, version), cause, command, response, self.options.history_bytes);
     }
 
     /// Returns the response that the client gets instead of `response`, if any. With `is_kept`, a session holds it.

@@ -24,6 +24,25 @@ async fn backup_bytes(node: &Node) -> usize {
     bytes.len()
 }
 
+#[tokio::test(start_paused = true)]
+async fn callers_fetch_the_replies_that_a_batch_has_no_room_for() {
+    let cluster = TestCluster::start_with(3, counter::<1>).await;
+    let counters = [0, 1, 2].map(|index| handle::<1>(&cluster, index));
+    for counter in &counters {
+        counter.propose(Command::Pad(LARGE)).await.unwrap();
+    }
+    // While no disk completes a write, all commands gather for one batch.
+    (0..3).for_each(|index| cluster.stall_disk(index));
+    let commands = counters.iter().flat_map(|counter| (0..30).map(|_| counter.propose(Command::Pad(LARGE))));
+    let (replies, ()) = tokio::join!(futures_util::future::try_join_all(commands), async {
+        sleep(Duration::from_millis(50)).await;
+        cluster.heal();
+    });
+    let mut replies = replies.unwrap();
+    replies.sort_unstable_by_key(|(count, _)| *count);
+    assert!(replies.iter().map(|(count, padding)| (*count, padding.len())).eq((4..94).map(|count| (count, LARGE))));
+}
+
 fn quiet(_: usize, builder: Builder) -> Builder {
     builder
         .verify_interval(None)
