@@ -368,7 +368,15 @@ async fn send_queries(host: Host) -> Result<Streaming<pb::TypedPipelineResponse>
 
 /// Returns a client that starts at `host`, or at any node.
 fn connect(clients: &Clients, user: Option<User>, host: Option<Host>) -> client::Client {
-    let mut options = ClientOptions::default().with_deadline(millis(5000));
+    connect_with(clients, user, host, ClientOptions::default().with_deadline(millis(5000)))
+}
+
+fn connect_with(
+    clients: &Clients,
+    user: Option<User>,
+    host: Option<Host>,
+    mut options: ClientOptions,
+) -> client::Client {
     options.member_refresh = options.member_refresh.filter(|_| host.is_none());
     let _runtime = clients.runtime.enter();
     service::client(user, host.map_or(1..=clients.shape.nodes, |host| host..=host), options)
@@ -409,7 +417,10 @@ fn compare_replicas(clients: &Clients) {
 
 /// Returns a host's status once it has a replica of the store, so that its members' roles cover both groups.
 pub(crate) fn complete_status(clients: &Clients, host: Host) -> Result<pb::StatusResponse> {
-    let admin = connect(clients, Some(ADMIN), Some(host));
+    // On the slowest links, a follower needs longer than the default timeout to check its users and then to read.
+    let mut options = ClientOptions::default().with_deadline(millis(12_000));
+    options.attempt = millis(6000);
+    let admin = connect_with(clients, Some(ADMIN), Some(host), options);
     let address = service::address(host).to_string();
     clients.block_on(admin.check_reads(&address))?;
     Ok(clients.block_on(admin.status(&address))?)
