@@ -114,10 +114,16 @@ impl Clients {
             true => Credentials::Password { user: user.0.to_owned(), password: secret },
             false => Credentials::Token(secret),
         });
-        options.member_refresh = options.member_refresh.filter(|_| host.is_none());
+        self.adapt(&mut options, host);
         let hosts = host.map_or(1..=self.shape.nodes, |host| host..=host);
         let _runtime = self.runtime.enter();
         Client::connect_lazy(hosts.map(|host| grpc_address(host).to_string()), options).expect("valid endpoints")
+    }
+
+    /// Keeps a client with its `host`, if it has one, and lets its first status request finish on slow links.
+    pub(crate) fn adapt(&self, options: &mut ClientOptions, host: Option<Host>) {
+        options.member_refresh = options.member_refresh.filter(|_| host.is_none());
+        options.status = options.status.max(self.shape.link_delay_max * 10);
     }
 
     pub(crate) fn level(&self, user: User, host: Option<Host>) -> Level {

@@ -377,7 +377,7 @@ fn connect_with(
     host: Option<Host>,
     mut options: ClientOptions,
 ) -> client::Client {
-    options.member_refresh = options.member_refresh.filter(|_| host.is_none());
+    clients.adapt(&mut options, host);
     let _runtime = clients.runtime.enter();
     service::client(user, host.map_or(1..=clients.shape.nodes, |host| host..=host), options)
 }
