@@ -173,8 +173,9 @@ impl Ledger {
             // The response depends on a skip that the log may never confirm. The client retries.
             return Some(Response::Unconfirmed.encode());
         }
-        let bytes_max =
-            if self.reply_bytes < BATCH_REPLY_BYTES_MAX { DIRECT_REPLY_BYTES_MAX } else { SMALL_REPLY_BYTES_MAX };
+        // The limit per batch came with the format that has runs. Earlier entries keep their responses.
+        let is_full = self.reply_bytes >= BATCH_REPLY_BYTES_MAX && self.has_runs();
+        let bytes_max = if is_full { SMALL_REPLY_BYTES_MAX } else { DIRECT_REPLY_BYTES_MAX };
         if is_kept && response.len() > bytes_max {
             // The client fetches the reply from its own replica.
             return Some(Response::Stored.encode());
