@@ -41,7 +41,7 @@ pub enum ClusterFormat {
     /// the expiry of idle sessions' replies, and runs of typed commands. In the key-value store, TTLs count outages and
     /// may exceed ten years, keyspace events are disabled by default, and a doubtful majority rebuilds no replica. This
     /// format is a draft, whose number changes whenever its contents do.
-    V0_2_0 = 23,
+    V0_2_0 = 24,
 }
 
 impl ClusterFormat {
@@ -57,7 +57,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
-            23 => Some(ClusterFormat::V0_2_0),
+            24 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }
