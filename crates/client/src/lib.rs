@@ -25,7 +25,8 @@
 //! replicas agree. [`Client::missing_nodes`] and [`Client::leave_out`] unblock a bootstrap that is waiting for missing
 //! nodes.
 //!
-//! With the `typed` feature, `typed::RemoteHandle` calls an application's typed state machine.
+//! With the `typed` feature, `typed::RemoteHandle` calls an application's typed state machine. The attribute `machine`
+//! defines one in a crate that workers share with the members, without compiling a node.
 //!
 //! To write your own client or server, use the generated messages and stubs in [`pb`].
 //! [`wire`] and [`status`] convert them to and from [`coracle_level`] types.
@@ -51,6 +52,8 @@ mod watch;
 pub mod wire;
 
 pub use crate::connection::address_endpoint;
+#[cfg(feature = "typed")]
+pub use coracle_macros::client_machine as machine;
 /// Messages and stubs generated from `proto/coracle/v1`.
 pub use coracle_proto::client as pb;
 use coracle_proto::codec;

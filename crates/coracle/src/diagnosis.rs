@@ -48,7 +48,7 @@ impl Node {
             [certificate, self.quota_problem(), self.reserve_problem(), self.room_problem()].into_iter().flatten(),
         );
         diagnosis.extend(self.archive_status().into_iter().flat_map(|status| status.problems));
-        diagnosis.extend(self.initial_state_problem());
+        diagnosis.extend(self.initial_state_problem().into_iter().chain(self.wall_time_problem()));
         let suspects = self.last_comparison().map(|comparison| comparison.suspects).unwrap_or_default();
         diagnosis.extend(suspects.into_iter().map(NodeId).map(|suspect| {
             let cause = format!("the state of {suspect} differs from the other replicas");
@@ -60,6 +60,14 @@ impl Node {
             combined.complete_diagnosis(self, &mut diagnosis);
         }
         diagnosis
+    }
+
+    fn wall_time_problem(&self) -> Option<Problem> {
+        let lead = self.typed_link()?.stalled_at()?.duration_since(SystemTime::now()).ok()?.as_secs();
+        let cause =
+            format!("the state machine's wall time stands still for {lead} s more, because most clocks were ahead");
+        let step = "Wait for the clocks to catch up, or restore a fresh backup, which resets it.";
+        Some(Problem::warning(ProblemKind::ClockSkew, cause, step))
     }
 
     // The quota and the reserve are only warnings, because deletes must still reach the node.

@@ -43,7 +43,7 @@
 //! | Read, write, scan and watch keys, with transactions, TTLs and leases | [`Node::db`] and the [`level`] module |
 //! | Check a node's state, or follow its events | [`status`](Node::status), [`observe`](Node::observe) and [`Node::metrics`] |
 //! | Add and remove members | [`Builder::join`], [`join`](Node::join) and [`leave`](Node::leave) |
-//! | Replicate your own state machine | The [`typed`] module, or the raw [`StateMachine`](coracle_storage::StateMachine) trait |
+//! | Replicate your own state machine | [`machine`](macro@machine) and the [`typed`] module, or the raw [`StateMachine`](coracle_storage::StateMachine) trait |
 //! | Use keys, locks and users beside it, and act only on the leader | [`Builder::key_value_store`] and [`while_leader`](Node::while_leader) |
 //! | Test your application under crashes and partitions | The `testing` module |
 //! | Run many Raft groups in one process | [`Groups`] |
@@ -147,6 +147,8 @@ pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 pub use coracle_client as client;
 pub use coracle_core as core;
 pub use coracle_level as level;
+#[doc = include_str!("typed/machine.md")]
+pub use coracle_macros::machine;
 pub use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, DiskUsage, FoundingRefusal, Group,
     GroupOptions, JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MembershipError,
@@ -173,6 +175,8 @@ pub use coracle_transport_tcp::{StreamTransport, TcpOptions};
 pub mod internal {
     pub mod probes;
 
+    pub use coracle_typed::internal as typed;
+
     pub use coracle_node::internal::{ArchiveHandle, OtherGroups, Pinned, UploadRequest, lost_writes, publish_event};
 
     pub use crate::{
@@ -186,7 +190,10 @@ pub mod internal {
         ephemeral::check_lasting,
         plaintext::check_peer_addresses,
         recovery::internal::*,
-        typed::gateway::{Author, CheckedCommand, CheckedQuery, Gateway, ResponseMemory},
+        typed::{
+            gateway::{Author, CheckedCommand, CheckedQuery, Gateway, ResponseMemory},
+            waits::{Goal, Reached},
+        },
     };
 }
 

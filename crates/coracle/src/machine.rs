@@ -91,6 +91,9 @@ impl Machine {
         mode: &BootstrapMode,
         start: &mut StartOptions,
     ) -> Result<Machine, BuildError> {
+        if let Some(Machine { changes: MachineChanges::Typed(link), .. }) = &custom {
+            start.machine_name = start.machine_name.take().or_else(|| link.name().map(str::to_owned));
+        }
         let kind = custom.as_mut().map_or(MachineKind::KeyValue, |custom| custom.machine.kind());
         let given = custom.as_mut().filter(|_| kind == MachineKind::Custom).map(|custom| &mut custom.machine);
         // The node checks the owner, too, but opening the key-value store already writes to the store.

@@ -5,5 +5,8 @@ pub use coracle_storage::{InMemory, Machine, StateMachine};
 
 pub use crate::{
     Builder, Consistency, Groups, JoinRole, Node,
-    typed::{ApplyContext, Typed, TypedError, TypedExternal, TypedExternalState, TypedHandle, TypedMachine},
+    typed::{
+        ApplyContext, Connection, Timers, Typed, TypedError, TypedExternal, TypedExternalState, TypedHandle,
+        TypedMachine,
+    },
 };

@@ -38,9 +38,10 @@ pub enum ClusterFormat {
     /// reply.
     V0_1_4 = 19,
     /// Adds [dated time entries](crate::Entry::dated_time), the [archive record](crate::Membership::archive_record),
-    /// the expiry of idle sessions' replies, and runs of typed commands. In the key-value store, TTLs count outages and
-    /// may exceed ten years, keyspace events are disabled by default, and a doubtful majority rebuilds no replica. This
-    /// format is a draft, whose number changes whenever its contents do.
+    /// and the expiry of idle sessions' replies. Typed state machines gain runs, callers, wall time, a random seed and
+    /// announced commands. In the key-value store, TTLs count outages and may exceed ten years, keyspace events are
+    /// disabled by default, and a doubtful majority rebuilds no replica. This format is a draft, whose number changes
+    /// whenever its contents do.
     V0_2_0 = 24,
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_core::LogTime;
-use coracle_storage::{ExpiringKeys, StateMachine};
+use coracle_storage::{ExpiringKeys, MachineKind, StateMachine};
 
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
@@ -31,6 +31,7 @@ struct Shared {
     /// Set by the replica, for queries.
     current: AtomicU64,
     expiring_keys: OnceLock<Keys>,
+    reads_wall_time: AtomicBool,
 }
 
 struct Keys(Arc<dyn ExpiringKeys>);
@@ -48,7 +49,9 @@ impl Default for StateTime {
         let is_overdue = AtomicBool::new(false);
         let application_failure = OnceLock::new();
         let expiring_keys = OnceLock::new();
-        let shared = Shared { time, deadline, size, is_overdue, application_failure, current, expiring_keys };
+        let reads_wall_time = AtomicBool::new(false);
+        let shared =
+            Shared { time, deadline, size, is_overdue, application_failure, current, expiring_keys, reads_wall_time };
         StateTime(Arc::new(shared))
     }
 }
@@ -59,6 +62,7 @@ impl StateTime {
         if let Some(keys) = machine.timed().and_then(|timed| timed.expiring_keys()) {
             time.0.expiring_keys.get_or_init(|| Keys(keys));
         }
+        time.0.reads_wall_time.store(machine.kind() == MachineKind::Typed, Ordering::Relaxed);
         time.update(machine);
         time
     }
@@ -87,6 +91,11 @@ impl StateTime {
     /// Returns whether the state machine offers [`ExpiringKeys`].
     pub(crate) fn has_expiring_keys(&self) -> bool {
         self.0.expiring_keys.get().is_some()
+    }
+
+    /// Returns whether any command may read the wall time, as a typed state machine's do.
+    pub(crate) fn reads_wall_time(&self) -> bool {
+        self.0.reads_wall_time.load(Ordering::Relaxed)
     }
 
     /// Returns [`ExpiringKeys::is_awaited`].

@@ -53,6 +53,7 @@ mod auth;
 mod dashboard;
 mod error;
 mod grpc;
+mod json;
 mod listener;
 #[cfg(feature = "redis")]
 mod redis;
@@ -79,6 +80,11 @@ pub mod internal {
         auth::{recovery::RecoveryToken, secret::new_token},
         listener::open_files,
     };
+
+    /// Calls to a typed state machine in JSON.
+    pub mod json {
+        pub use crate::json::{CallError, Request, call, methods};
+    }
 
     /// Text notation for bytes.
     pub mod text {

@@ -72,8 +72,8 @@ pub enum TypedError {
     /// that it cannot decode. Use another node.
     #[error("this node's state machine has stopped: {0}")]
     Failed(String),
-    /// No node accepts a remote request: the nodes do not serve this state machine, or their release cannot decode the
-    /// request without changing its meaning.
+    /// The command is retired, or no node accepts a remote request: the nodes do not serve this state machine, or their
+    /// release cannot decode the request without changing its meaning.
     #[error("request refused: {0}")]
     Refused(String),
     /// A remote client has no valid credentials, or its user may not send this request.

@@ -1,8 +1,10 @@
 #![doc = include_str!("../README.md")]
 
+mod calls;
 mod cap;
 mod codec;
 mod compare;
+mod connection;
 mod context;
 mod error;
 mod fixture;
@@ -12,19 +14,27 @@ mod initial;
 mod ledger;
 mod link;
 mod machine;
+mod method;
 mod options;
+mod poll;
 mod related;
+mod signatures;
 mod snapshot;
 mod state_storage;
 mod store_record;
 #[cfg(test)]
 mod tests;
+mod timers;
 pub mod wire;
 
-pub use context::ApplyContext;
+pub use calls::{CommandCall, QueryCall};
+pub use connection::{Connection, Permit, Watch};
+pub use context::{ApplyContext, Caller};
 pub use error::TypedError;
 pub use in_memory::Typed;
 pub use machine::{CustomSnapshot, Protocol, SnapshotError, TypedMachine};
+pub use method::{Argument, Method};
+pub use timers::Timers;
 
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
@@ -35,14 +45,19 @@ pub mod internal {
     pub use coracle_storage::Consistency;
 
     pub use crate::{
+        calls::repeat_with_permits,
         codec::{CHECKED_FORMAT, Encoding, reencode},
         compare::{Difference, Dump, StateCopy},
+        connection::{
+            WAITING_QUERY_BYTES_MAX, decode_answer, encode_command, encode_query, encode_waiting_query, watch_with,
+        },
         fixture::Fixture,
         history::{Cause, RawChange, Record},
         initial::Initial,
         ledger::{Asked, Call, Ledger, Rows, Run, Step},
         link::{Link, Status, Versions},
         options::Options,
+        poll::{POLLED_BYTES_MAX, Polled, Seen, answer_poll, count_in, decode_poll, encode_poll},
         snapshot::{read_head, write_head},
         store_record::StoreRecord,
     };

@@ -7,10 +7,11 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
+    time::SystemTime,
 };
 
 use bytes::Bytes;
-use coracle_core::{Index, NodeId};
+use coracle_core::{ClusterId, Index, NodeId};
 use coracle_storage::StateMachine;
 use coracle_tables::{comparison::ComparisonFeed, session::IdempotencyKey};
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ use crate::{
     history::{History, RawChange},
     initial::Initial,
     options::Options,
+    signatures,
     store_record::StoreRecord,
     wire::Command,
 };
@@ -66,6 +68,10 @@ pub struct Status {
     pub initial: Initial,
     /// The key-value store's record.
     pub store: StoreRecord,
+    /// The commands that members have announced with their versions.
+    pub(crate) described: BTreeMap<NodeId, Bytes>,
+    /// The cluster that has last added to the random seed.
+    pub(crate) seeded_by: Option<ClusterId>,
 }
 
 type Observer = Box<dyn Fn(Index, IdempotencyKey) + Send + Sync>;
@@ -75,7 +81,14 @@ type CommandCheck = fn(&[u8]) -> Result<(), String>;
 pub struct Link {
     type_id: TypeId,
     type_name: &'static str,
+    name: &'static str,
     supported: u32,
+    /// This release's commands, or nothing if it does not list its methods.
+    pub(crate) signatures: Bytes,
+    /// This node's ID, once it has replayed the log and announces its release.
+    pub(crate) announcer: OnceLock<NodeId>,
+    /// The state's wall time, while that is well ahead of the voters' clocks.
+    pub(crate) stalled_at: Mutex<Option<SystemTime>>,
     command_check: CommandCheck,
     comparisons: ComparisonFeed,
     pub(crate) options: Mutex<Options>,
@@ -97,13 +110,19 @@ pub struct Link {
 impl Link {
     /// Creates the link for a state machine that supports versions up to `supported`.
     pub fn new<P: Protocol>(supported: u32) -> Arc<Link> {
+        // No command would ever start the last migration.
+        let migrates_early = !P::METHODS.is_empty() && P::METHODS.iter().all(|it| it.version_max() < supported);
         Arc::new(Link {
             type_id: TypeId::of::<P>(),
             type_name: type_name::<P>(),
+            name: P::NAME,
             supported,
+            signatures: signatures::encode(P::METHODS),
+            announcer: OnceLock::new(),
+            stalled_at: Mutex::default(),
             command_check: check_command::<P>,
             comparisons: ComparisonFeed::from_format(CHECKED_FORMAT),
-            options: Mutex::default(),
+            options: Mutex::new(Options { migrates_early, ..Options::default() }),
             status: watch::Sender::default(),
             is_checked: AtomicBool::new(false),
             has_runs: AtomicBool::new(false),
@@ -135,6 +154,16 @@ impl Link {
     /// Returns the state machine's type name.
     pub fn type_name(&self) -> &'static str {
         self.type_name
+    }
+
+    /// Returns the name that the state machine gives itself, if any.
+    pub fn name(&self) -> Option<&'static str> {
+        Some(self.name).filter(|name| !name.is_empty())
+    }
+
+    /// Returns whether the state machine lists its methods, so that it needs the [context](Link::has_context).
+    pub fn has_methods(&self) -> bool {
+        !self.signatures.is_empty()
     }
 
     /// Returns the highest version that this code supports.
@@ -169,6 +198,21 @@ impl Link {
         self.has_runs.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the replica has applied the switch to a cluster format with callers, wall time and a seed.
+    pub fn has_context(&self) -> bool {
+        self.has_runs()
+    }
+
+    /// Returns whether `cluster` has yet to add to the random seed.
+    pub fn is_seed_due(&self, cluster: ClusterId) -> bool {
+        self.has_context() && self.status.borrow().seeded_by != Some(cluster)
+    }
+
+    /// Returns the time at which the state's wall time stands still, because the voters' clocks were set back.
+    pub fn stalled_at(&self) -> Option<SystemTime> {
+        *self.stalled_at.lock()
+    }
+
     /// Returns whether the state has reached a version, so that the group accepts it from now on.
     #[inline]
     pub fn has_reached(&self, version: u32) -> bool {
@@ -181,19 +225,39 @@ impl Link {
     }
 
     /// Returns the entry that `node` has to propose, if any: a skip, its version, or an early migration.
-    pub fn chore(&self, node: NodeId) -> Option<Command<'static>> {
+    pub fn chore(&self, node: NodeId) -> Option<Command<'_>> {
         let migrates_early = self.options.lock().migrates_early;
+        let announcement = self.announcement(node);
         let (Status { versions, unconfirmed, initial, .. }, supported) = (&*self.status.borrow(), self.supported);
         let is_checked = self.encoding() == Encoding::Lossless;
         if let Some(index) = unconfirmed.first().filter(|_| is_checked) {
             Some(Command::Skip(*index))
-        } else if versions.members.get(&node).is_some_and(|recorded| *recorded != supported) {
-            Some(Command::Announce(node, supported))
+        } else if announcement.is_some() {
+            announcement
         } else {
             let target = if initial.is_new { versions.accepted().0.min(supported) } else { supported };
             let is_due = (migrates_early || initial.is_new) && is_checked && versions.state < target;
             (is_due && versions.accepted().0 >= target).then_some(Command::Migrate(target))
         }
+    }
+
+    /// Returns the entry that records `node`'s version and commands, unless the log already has them.
+    pub fn announcement(&self, node: NodeId) -> Option<Command<'_>> {
+        let status = self.status.borrow();
+        let signatures = if self.has_context() { &self.signatures[..] } else { &[] };
+        let is_recorded = *status.versions.members.get(&node)? == self.supported
+            && status.described.get(&node).map_or(&[][..], |described| described) == signatures;
+        match signatures {
+            _ if is_recorded => None,
+            [] => Some(Command::Announce(node, self.supported)),
+            _ => Some(Command::Describe(node, self.supported, signatures)),
+        }
+    }
+
+    /// Declares that the replica has caught up, so that it stops if the group rejects its announcement. An earlier
+    /// rejection in the log must not stop a replay, because the other members may have changed since.
+    pub fn set_announcing(&self, node: NodeId) {
+        self.announcer.get_or_init(|| node);
     }
 
     /// Returns the initial state's status.

@@ -4,9 +4,11 @@ use std::{error::Error, io::Read};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::ApplyContext;
+use crate::{ApplyContext, Method};
 
 /// An in-memory state machine with typed commands and queries. Wrap it in [`Typed`](crate::Typed) to replicate it.
+///
+/// The attribute `#[coracle::machine]` implements this trait from ordinary methods.
 ///
 /// Every replica applies the same commands in the same order, so [`apply`](TypedMachine::apply),
 /// [`wake`](TypedMachine::wake) and [`migrate`](TypedMachine::migrate) must be deterministic. They may depend only on
@@ -33,6 +35,14 @@ pub trait TypedMachine: Send + 'static {
     /// does, or change how a command or the state is serialized, as by adding or removing a field.
     const VERSION: u32 = 1;
 
+    /// The name that identifies the state machine in its data and to remote clients, unless the node's builder sets
+    /// another. Empty by default, which leaves it unnamed.
+    const NAME: &'static str = "";
+
+    /// The commands and queries, if they are enum variants with named fields, and each reply or answer is a variant with
+    /// the same name. JSON calls use this list, and a node stops if its commands contradict another member's.
+    const METHODS: &'static [Method] = &[];
+
     /// Executes a committed command. A panic stops the node.
     fn apply(&mut self, command: Self::Command, context: &mut ApplyContext) -> Self::Reply;
 
@@ -54,6 +64,12 @@ pub trait TypedMachine: Send + 'static {
     fn command_version(command: &Self::Command) -> u32 {
         let _ = command;
         Self::VERSION
+    }
+
+    /// Returns whether this release refuses `command`, but still applies it if it is in the log.
+    fn is_retired(command: &Self::Command) -> bool {
+        let _ = command;
+        false
     }
 
     /// Converts the state from the previous version to `version`.
@@ -98,7 +114,9 @@ pub trait CustomSnapshot {
 
 /// A typed state machine's requests and responses, wherever it keeps its state. Every [`TypedMachine`] implements this
 /// trait.
-#[diagnostic::on_unimplemented(note = "use a type that implements `TypedMachine`, or `TypedExternal<YourState>`")]
+#[diagnostic::on_unimplemented(
+    note = "use a type with `#[coracle::machine]` or `impl TypedMachine`, or `TypedExternal<YourState>`"
+)]
 pub trait Protocol: 'static {
     /// See [`TypedMachine::Command`].
     type Command: Serialize + DeserializeOwned;
@@ -109,8 +127,19 @@ pub trait Protocol: 'static {
     /// See [`TypedMachine::Answer`].
     type Answer: Serialize + DeserializeOwned;
 
+    /// See [`TypedMachine::NAME`].
+    const NAME: &'static str = "";
+    /// See [`TypedMachine::METHODS`].
+    const METHODS: &'static [Method] = &[];
+
     /// See [`TypedMachine::command_version`].
     fn required_version(command: &Self::Command) -> u32;
+
+    /// See [`TypedMachine::is_retired`].
+    fn refuses(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
 }
 
 impl<M: TypedMachine> Protocol for M {
@@ -119,7 +148,14 @@ impl<M: TypedMachine> Protocol for M {
     type Query = M::Query;
     type Answer = M::Answer;
 
+    const NAME: &'static str = <M as TypedMachine>::NAME;
+    const METHODS: &'static [Method] = <M as TypedMachine>::METHODS;
+
     fn required_version(command: &M::Command) -> u32 {
         M::command_version(command)
+    }
+
+    fn refuses(command: &M::Command) -> bool {
+        M::is_retired(command)
     }
 }

@@ -6,6 +6,8 @@ mod contact;
 pub(crate) mod failure;
 mod pipeline;
 mod unary;
+#[cfg(feature = "typed")]
+pub(crate) mod waits;
 mod watch_connections;
 mod watch_many;
 
@@ -64,6 +66,8 @@ pub(crate) struct Endpoint {
     pipeline: Pipeline<KeyValueStoreClient<ClusterChannel>>,
     #[cfg(feature = "typed")]
     pub(crate) typed_pipeline: Pipeline<TypedMachineClient<ClusterChannel>>,
+    #[cfg(feature = "typed")]
+    pub(crate) waits: waits::SharedWaits,
     shared_watches: SharedWatches,
     watches: WatchConnections,
     message_bytes_max: usize,
@@ -118,6 +122,10 @@ impl Endpoint {
             typed_pipeline: Pipeline::new(
                 TypedMachineClient::new(channel.clone()).max_decoding_message_size(answers_max),
                 max,
+            ),
+            #[cfg(feature = "typed")]
+            waits: waits::SharedWaits::new(
+                TypedMachineClient::new(channel.clone()).max_decoding_message_size(answers_max),
             ),
             channel,
             shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max)),

@@ -1,6 +1,7 @@
 //! Calls an application's typed state machine from a process outside its cluster.
 
 mod replaced;
+mod waiting;
 mod wire;
 
 use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
@@ -12,11 +13,14 @@ use coracle_level::{
     internal::{SESSION_PENDING, SessionHost, SessionPool, retry},
     store::{IdempotencyKey, SessionId},
 };
-use coracle_typed::internal::Encoding;
-pub use coracle_typed::{Protocol, TypedError, internal::Consistency};
+use coracle_typed::internal::{Encoding, decode_answer, encode_command, encode_query};
+pub use coracle_typed::{
+    ApplyContext, Argument, Caller, CommandCall, Connection, Method, Permit, Protocol, QueryCall, Timers, TypedError,
+    TypedMachine, Watch, internal::Consistency,
+};
 use tonic::Response;
 
-use self::wire::{consistency_to_wire, key_to_wire, outcome_from_wire};
+use self::wire::{consistency_to_wire, final_error, key_to_wire, outcome_from_wire};
 use crate::{
     Client,
     connection::{
@@ -30,7 +34,9 @@ use crate::{
 /// Support for Coracle's server. Not covered by the compatibility promise.
 #[doc(hidden)]
 pub mod internal {
-    pub use super::wire::{consistency_from_wire, key_from_wire, outcome_from_wire, outcome_to_wire};
+    pub use super::wire::{
+        consistency_from_wire, final_error, key_from_wire, key_to_wire, outcome_from_wire, outcome_to_wire,
+    };
 }
 
 /// Room in a message for everything except the command or query.
@@ -115,9 +121,9 @@ impl<M: Protocol> RemoteHandle<M> {
     /// had no effect.
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let version = M::required_version(&command);
-        let encoded = Encoding::Lossless.encode_checked(&command);
+        let encoded = encode_command::<M>(&command);
         async move {
-            let command = encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))?;
+            let command = encoded?;
             let reply =
                 self.machine.explain(self.machine.propose(version, command.into(), &self.options).await).await?;
             Encoding::Lossless.decode(&outcome_from_wire(reply)?).map_err(TypedError::Reply)
@@ -130,14 +136,11 @@ impl<M: Protocol> RemoteHandle<M> {
     /// Fails with [`TypedError::Unavailable`] if no node provides the handle's consistency before the timeout. Each
     /// node has the client's [attempt timeout](crate::ClientOptions::attempt) to answer.
     pub fn query(&self, query: M::Query) -> impl Future<Output = Result<M::Answer, TypedError>> + Send {
-        let mut payload = Vec::new();
-        let encoded = Encoding::Lossless.encode(&query, &mut payload);
+        let payload = encode_query(&query);
         async move {
-            encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
-            let response = self.machine.query(payload.into(), self.consistency, &self.options).await;
+            let response = self.machine.query(payload?.into(), self.consistency, &self.options).await;
             let response = self.machine.explain(response).await?;
-            let decoded = Encoding::Lossless.decode::<(u64, M::Answer)>(&outcome_from_wire(response)?);
-            Ok(decoded.map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}")))?.1)
+            Ok(decode_answer(&outcome_from_wire(response)?)?.1)
         }
     }
 
@@ -186,7 +189,7 @@ impl Machine {
     async fn explain<T>(&self, result: Result<T, Error>) -> Result<T, TypedError> {
         let error = match result {
             Ok(value) => return Ok(value),
-            Err(error) => convert(error),
+            Err(error) => final_error(error),
         };
         if error.is_retryable()
             && let Some(change) = Box::pin(replaced::describe_change(&self.client.inner)).await
@@ -285,19 +288,6 @@ impl SessionHost<Error> for Machine {
             &pb::TypedTouchRequest { state_machine: self.name.clone(), idempotency_key: Some(key_to_wire(key)) };
         let send = |node: Arc<Endpoint>| async move { unary_result(node.typed_machine().touch(request.clone()).await) };
         self.call(RequestKind::Read, Target::Leader, send).await.map(drop)
-    }
-}
-
-/// Converts the error with which the retries have ended.
-fn convert(error: Error) -> TypedError {
-    match error {
-        Error::Unknown(why) => TypedError::Unknown(why),
-        Error::SessionExpired(_) => TypedError::Unknown(error.to_string()),
-        Error::Unavailable(why) => TypedError::Unavailable(why),
-        Error::Unsupported(why) | Error::Protocol(why) => TypedError::Refused(why),
-        Error::Unauthenticated(_) | Error::PermissionDenied(_) => TypedError::Denied(error.to_string()),
-        Error::LimitExceeded { max, got, .. } => TypedError::TooLarge { max, got },
-        _ => TypedError::Unavailable(error.to_string()),
     }
 }
 

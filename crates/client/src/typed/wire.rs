@@ -18,7 +18,8 @@ use crate::{
     wire::{read_at_from_wire, read_at_to_wire},
 };
 
-pub(super) fn key_to_wire(IdempotencyKey { session, sequence, floor }: IdempotencyKey) -> pb::IdempotencyKey {
+/// Converts an idempotency key for a request.
+pub fn key_to_wire(IdempotencyKey { session, sequence, floor }: IdempotencyKey) -> pb::IdempotencyKey {
     pb::IdempotencyKey { session: session.0, sequence, floor }
 }
 
@@ -90,4 +91,17 @@ pub fn outcome_from_wire(response: pb::TypedResponse) -> std::result::Result<Byt
         Some(Outcome::Skipped(_)) => TypedError::Skipped,
         _ => TypedError::Unknown("the node sent an unknown kind of response; upgrade the client".to_owned()),
     })
+}
+
+/// Converts the error with which the retries have ended.
+pub fn final_error(error: Error) -> TypedError {
+    match error {
+        Error::Unknown(why) => TypedError::Unknown(why),
+        Error::SessionExpired(_) => TypedError::Unknown(error.to_string()),
+        Error::Unavailable(why) => TypedError::Unavailable(why),
+        Error::Unsupported(why) | Error::Protocol(why) => TypedError::Refused(why),
+        Error::Unauthenticated(_) | Error::PermissionDenied(_) => TypedError::Denied(error.to_string()),
+        Error::LimitExceeded { max, got, .. } => TypedError::TooLarge { max, got },
+        _ => TypedError::Unavailable(error.to_string()),
+    }
 }

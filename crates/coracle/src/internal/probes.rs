@@ -25,4 +25,8 @@ coracle_storage::internal::simulator::declare_probes! {
     RUN_RENUMBERED: Bug;
     /// A run's replies are handed out as if it still had the commands that it has left out.
     RUN_REPLIES_SHIFTED: Bug;
+    /// A node listens for commits only after it has repeated the waiting queries.
+    WAIT_SUBSCRIBED_LATE: Bug;
+    /// A permit whose client has gone stays open.
+    PERMIT_NEVER_CLOSED: Bug;
 }

@@ -9,6 +9,7 @@ use coracle_transport::Transport;
 use coracle_typed::internal::Link;
 use futures_util::future::{BoxFuture, FutureExt, try_join_all};
 use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -16,9 +17,11 @@ use crate::{
     combined::{FORMAT as STORE_FORMAT, StoreState},
     machine::MachineChanges,
     testing::{
+        ClusterHandle,
         disk::Disk,
         network::{Network, address, id},
     },
+    typed::{Protocol, Typed, TypedMachine},
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,7 +65,7 @@ pub struct TestCluster {
     network: Network,
     /// Number of nodes that bootstrapped the cluster. Later nodes join it.
     initial_nodes: usize,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 struct State {
@@ -96,6 +99,14 @@ impl TestCluster {
         TestCluster::start_with(nodes, |_, builder| builder).await
     }
 
+    /// Like [`start`](TestCluster::start), but with the typed state machine that `machine` returns at each node's start.
+    pub async fn of<M>(nodes: usize, machine: impl Fn() -> M + Send + Sync + 'static) -> TestCluster
+    where
+        M: TypedMachine + Serialize + DeserializeOwned,
+    {
+        TestCluster::start_with(nodes, move |_, builder| builder.state_machine(Typed::new(machine()))).await
+    }
+
     /// Like [`start`](TestCluster::start), but passes each node's index and builder to `configure`, for example to set
     /// a state machine. `configure` runs again at every restart.
     ///
@@ -117,7 +128,7 @@ impl TestCluster {
             has_warned: false,
             rehearsing: Vec::new(),
         });
-        let cluster = TestCluster { network: Network::default(), initial_nodes: nodes, state };
+        let cluster = TestCluster { network: Network::default(), initial_nodes: nodes, state: Arc::new(state) };
         if let Err(error) = try_join_all((0..nodes).map(|index| cluster.boot(index))).await {
             panic!("cannot start the test cluster: {error}");
         }
@@ -177,6 +188,19 @@ impl TestCluster {
     #[track_caller]
     pub fn node(&self, index: usize) -> Node {
         self.process(index).node
+    }
+
+    /// Returns a handle to the typed state machine that keeps working while nodes crash and restart. Its requests fail
+    /// after the cluster's current [timeout](TestCluster::set_timeout) without a leader.
+    pub fn handle<M: Protocol>(&self) -> ClusterHandle<M> {
+        let state = Arc::downgrade(&self.state);
+        let running = move || {
+            let Some(state) = state.upgrade() else { return Vec::new() };
+            let state = state.lock();
+            let nodes = state.slots.iter().filter_map(|slot| Some(&slot.process.as_ref()?.node));
+            nodes.filter(|node| node.is_running()).cloned().collect()
+        };
+        ClusterHandle::new(running, self.state.lock().timeout)
     }
 
     /// Returns the running nodes, ordered by index.

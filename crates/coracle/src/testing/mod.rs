@@ -35,3 +35,5 @@ mod states;
 pub use adapters::{check_cluster, check_store, check_transport};
 pub use cluster::{Configured, TestCluster};
 pub use states::replay_fixture;
+
+pub use crate::typed::roaming::ClusterHandle;

@@ -23,7 +23,9 @@ impl TestCluster {
             node.typed_link().is_none_or(|link| {
                 let is_due =
                     link.initial_entry().is_some() && link.initial().is_at_risk(node.group().raft_status().base_index);
-                !is_due && link.chore(node.id()).is_none()
+                !is_due
+                    && link.chore(node.id()).is_none()
+                    && !link.is_seed_due(node.group().raft_status().membership.cluster)
             })
         })
     }

@@ -1,12 +1,12 @@
-//! The task that acts on a typed replica's status: it proposes the node's version, skips, early migrations and the
-//! initial state, and takes the snapshots that later releases need.
+//! The task that acts on a typed replica's status: it proposes the node's release, skips, early migrations, the initial
+//! state and the random seed, and takes the snapshots that later releases need.
 
 use std::{
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
-use coracle_core::{Index, RejectReason};
+use coracle_core::{ClusterFormat, ClusterId, Index, RejectReason};
 use coracle_level::{
     internal::Backoff,
     store::{IdempotencyKey, SessionId},
@@ -99,14 +99,21 @@ async fn propose(node: &Group, link: &Link) -> Result<(), RequestError> {
             Err(error) => return Err(error),
         }
     }
-    let Some(chore) = link.chore(node.id()) else { return Ok(()) };
+    if due_seed(node, link).is_some() {
+        catch_up(node).await?;
+        add_seed(node, link).await?;
+    }
+    let Some(chore) = link.chore(node.id()).filter(|chore| !awaits_format(node, link, chore)) else { return Ok(()) };
     let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
     // A release that cannot apply the existing log must stop before it claims support for its version, because the
     // first command of that version rules out a rollback. A downgrade cannot wait.
     if !matches!(chore, Command::Announce(_, version) if Some(version) < recorded) {
         catch_up(node).await?;
+        link.set_announcing(node.id());
+        // A version may adopt random numbers.
+        add_seed(node, link).await?;
     }
-    let Some(chore) = link.chore(node.id()) else { return Ok(()) };
+    let Some(chore) = link.chore(node.id()).filter(|chore| !awaits_format(node, link, chore)) else { return Ok(()) };
     // Other replicas may need this node's snapshot after a skip, and only a leader can send one.
     if matches!(chore, Command::Skip(_)) && !node.raft_status().membership.is_voter(node.id()) {
         return Err(RequestError::Rejected(RejectReason::ChangeInProgress));
@@ -119,6 +126,31 @@ async fn propose(node: &Group, link: &Link) -> Result<(), RequestError> {
     Ok(())
 }
 
+/// Returns whether `chore` raises an established group's version before the switch to this release's cluster format.
+/// The new version may rely on the caller, the wall time or random numbers, which older entries lack.
+fn awaits_format(node: &Group, link: &Link, chore: &Command<'_>) -> bool {
+    let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
+    matches!(chore, Command::Announce(_, version) if Some(*version) > recorded)
+        && !link.has_context()
+        && !link.initial().is_new
+        && node.upgrade_status().format_max >= ClusterFormat::V0_2_0.number()
+}
+
+/// Returns this cluster's ID if it has yet to add to the random seed.
+pub(super) fn due_seed(node: &Group, link: &Link) -> Option<ClusterId> {
+    Some(node.raft_status().membership.cluster).filter(|cluster| link.is_seed_due(*cluster))
+}
+
+/// Gives a new, restored or recovered cluster random numbers of its own.
+async fn add_seed(node: &Group, link: &Link) -> Result<(), RequestError> {
+    let Some(cluster) = due_seed(node, link) else { return Ok(()) };
+    let mut entropy = [0; 32];
+    getrandom::fill(&mut entropy)
+        .map_err(|error| RequestError::Query(format!("cannot draw a random seed: {error}")))?;
+    propose_unchecked(node, Command::Seed(cluster, &entropy).encode()).await?;
+    catch_up(node).await
+}
+
 /// Waits until the replica's status reflects all committed entries.
 pub(crate) async fn catch_up(node: &Group) -> Result<(), RequestError> {
     node.query(Query::Version.encode(), Consistency::Linearizable).await.map(drop)
@@ -128,15 +160,19 @@ pub(crate) async fn catch_up(node: &Group) -> Result<(), RequestError> {
 /// `deadline`, which ends the wait for the members' versions.
 pub(super) async fn prepare(node: &Group, link: &Link, deadline: &OnceLock<Instant>) -> Result<(), RequestError> {
     catch_up(node).await?;
+    link.set_announcing(node.id());
     // Other replicas need this version to tell a field that they have removed from one that was added.
-    let recorded = link.status().borrow().versions.members.get(&node.id()).copied();
-    if recorded.is_some_and(|version| version != link.supported()) {
-        propose_unchecked(node, Command::Announce(node.id(), link.supported()).encode()).await?;
+    if let Some(announcement) = link.announcement(node.id()).filter(|it| !awaits_format(node, link, it)) {
+        add_seed(node, link).await?;
+        propose_unchecked(node, announcement.encode()).await?;
+        // A rejected announcement stops the replica, and this then fails.
+        catch_up(node).await?;
     }
     // A group that is in use stays in service while the background task stores its initial state.
     if link.initial().is_unused() {
         record_initial_state(node, link).await?;
     }
+    add_seed(node, link).await?;
     if link.initial().is_new {
         migrate_new_cluster(node, link, *deadline.get_or_init(|| Instant::now() + FIRST_VERSION_WAIT)).await?;
     }

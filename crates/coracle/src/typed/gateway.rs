@@ -11,9 +11,9 @@ use coracle_level::{
 };
 use coracle_node::{Consistency, internal::propose_unchecked};
 use coracle_typed::{
-    Protocol,
-    internal::{Encoding, reencode},
-    wire::{CapExtension, Command, Query, Response},
+    Caller, Protocol,
+    internal::{Encoding, WAITING_QUERY_BYTES_MAX, reencode},
+    wire::{CapExtension, Command, Query, Response, with_caller},
 };
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -21,7 +21,9 @@ use tokio::time::timeout;
 use super::{
     TypedClient, TypedError,
     attempt::{FailedAttempt, RETRY_AFTER, UNCONFIRMED, check_session},
+    catch_up,
     handle::{ANNOUNCEMENT_WAIT, encoded_answer, encoded_reply},
+    waits::{Goal, Reached, Woken},
 };
 use crate::{Node, internal::probes};
 
@@ -86,6 +88,9 @@ impl CheckedCommand {
     pub fn new<P: Protocol>(command: &[u8], claimed_version: u32) -> Result<(P::Command, CheckedCommand)> {
         let is_older = |command: &P::Command| claimed_version < P::required_version(command);
         let (command, payload) = reencode(command, is_older).map_err(|why| undecodable("command", &why))?;
+        if P::refuses(&command) {
+            return Err(Error::Unsupported("the command is retired; upgrade the client".to_owned()));
+        }
         let own_version =
             if probes::CLAIMED_VERSION_TRUSTED.is_on() { claimed_version } else { P::required_version(&command) };
         if !(own_version.min(1)..=own_version).contains(&claimed_version) {
@@ -142,13 +147,14 @@ impl Gateway {
 
     /// Checks that a session is open, and raises its floor.
     pub async fn touch(&self, author: Author, key: IdempotencyKey) -> Result<()> {
-        self.attempt(author, key, Command::Touch(key)).await.map(drop)
+        self.attempt(key, Command::Touch(key).encode_for(author.restricted_to())).await.map(drop)
     }
 
     /// Proposes a command, and returns its encoded reply. Only a reply that the session has stored uses `memory`.
     pub async fn propose(
         &self,
         author: Author,
+        caller: Option<Caller>,
         key: IdempotencyKey,
         command: CheckedCommand,
         memory: &mut impl ResponseMemory,
@@ -165,7 +171,11 @@ impl Gateway {
         }
         let once = (!probes::REMOTE_RETRY_REPEATED.is_on()).then_some(key);
         let command = Command::Apply { once, version, encoding: Encoding::Lossless, payload: &payload };
-        let mut response = self.attempt(author, key, command).await?;
+        let mut command = command.encode_for(author.restricted_to());
+        if let Some(caller) = caller.filter(|_| self.0.link.has_context()) {
+            command = with_caller(&caller, &command);
+        }
+        let mut response = self.attempt(key, command).await?;
         if Response::decode(&response) == Some(Response::Stored) {
             // This is rare, and boxing it keeps every proposal's future small.
             let fetch = self.read(Query::Reply(key.session, key.sequence), Consistency::Linearizable, memory);
@@ -192,6 +202,43 @@ impl Gateway {
         }
         let response = self.read(Query::Ask(&query.0), consistency, memory).await?;
         Ok(response.and_then(|response| encoded_answer(&response).map(|answer| response.slice_ref(answer))))
+    }
+
+    /// Waits until the replica reflects every completed command, so that a wait's answers cannot go back.
+    pub async fn start_wait(&self, query: &CheckedQuery) -> Result<()> {
+        let got = query.0.len() as u64;
+        let max = WAITING_QUERY_BYTES_MAX as u64;
+        if got > max {
+            return Err(Error::LimitExceeded { limit: "a waiting query".to_owned(), max, got });
+        }
+        if self.0.is_too_early_for(Consistency::Linearizable) {
+            self.prepare().await?;
+        }
+        catch_up(self.0.node()).await.map_err(|error| self.error(FailedAttempt::from(error).ignoring_effect()))
+    }
+
+    /// Continues a [started](Gateway::start_wait) wait until it reaches its goal, or the leader changes. Only an answer
+    /// that a poll does not return uses `memory`.
+    pub async fn wait(
+        &self,
+        author: Author,
+        query: CheckedQuery,
+        goal: Goal,
+        memory: &mut impl ResponseMemory,
+    ) -> Result<std::result::Result<Reached, TypedError>> {
+        let query = Bytes::from(query.0);
+        loop {
+            match self.0.wait(author.owner(), &query, goal).await {
+                Woken::Reached(reached) => return Ok(Ok(reached)),
+                Woken::Interrupted => return Err(Error::Unavailable("the node's leader has changed".to_owned())),
+                Woken::Unread => {}
+            }
+            let response = Box::pin(self.read(Query::Ask(&query), Consistency::Stale, memory)).await?;
+            if let Some(outcome) = response.and_then(|response| goal.check(&response)).transpose() {
+                return Ok(outcome);
+            }
+            *memory = memory.empty();
+        }
     }
 
     /// Migrates the state to `own_version`, so that no older replica applies a command that this release has encoded.
@@ -260,11 +307,11 @@ impl Gateway {
         Box::pin(self.0.prepare(&options)).await.map_err(failed)
     }
 
-    async fn attempt(&self, author: Author, key: IdempotencyKey, command: Command<'_>) -> Result<Bytes> {
+    async fn attempt(&self, key: IdempotencyKey, command: Bytes) -> Result<Bytes> {
         if key.floor >= key.sequence {
             return Err(Error::Protocol("invalid idempotency key: the floor must be below the sequence".to_owned()));
         }
-        let proposed = propose_unchecked(self.0.node(), command.encode_for(author.restricted_to())).await;
+        let proposed = propose_unchecked(self.0.node(), command).await;
         let response = proposed.map_err(|error| self.error(error.into()))?.data;
         self.check_session(key, &response).map(|()| response)
     }

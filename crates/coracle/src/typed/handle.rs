@@ -8,7 +8,7 @@ use coracle_level::{HandleOptions, internal::AttemptError};
 use coracle_node::{Consistency, internal::propose_unchecked};
 use coracle_typed::{
     Protocol,
-    internal::Encoding,
+    internal::{Encoding, encode_command, encode_query},
     wire::{Command, Query, Response},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -31,7 +31,7 @@ pub(super) const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(2);
 /// default.
 pub struct TypedHandle<M> {
     pub(super) client: Arc<TypedClient>,
-    options: HandleOptions,
+    pub(super) options: HandleOptions,
     consistency: Consistency,
     machine: PhantomData<fn() -> M>,
 }
@@ -65,7 +65,7 @@ impl<M: Protocol> TypedHandle<M> {
     /// the other cases.
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let version = M::required_version(&command);
-        let payload = Self::encode(&command);
+        let payload = encode_command::<M>(&command);
         async move {
             let mut payload = payload?;
             // Boxing the other paths keeps the future small, because every call moves it.
@@ -114,12 +114,11 @@ impl<M: Protocol> TypedHandle<M> {
         command: M::Command,
     ) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let version = M::required_version(&command);
-        let payload = Self::encode(&command);
+        let payload = encode_command::<M>(&command);
         async move {
             let payload = payload?;
             let encoding = Encoding::Lossless;
-            let link = &self.client.link;
-            if !self.client.is_prepared() && (link.supported() > 1 || link.initial().is_unused()) {
+            if !self.client.is_prepared() && self.client.has_preparations() {
                 Box::pin(self.client.prepare(&self.options)).await?;
             }
             let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
@@ -128,12 +127,6 @@ impl<M: Protocol> TypedHandle<M> {
                 Err(error) => Err(self.client.error(error.into())),
             }
         }
-    }
-
-    /// Encodes a command eagerly, because it need not be `Send`.
-    fn encode(command: &M::Command) -> Result<Vec<u8>, TypedError> {
-        let encoded = Encoding::Lossless.encode_checked(command);
-        encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))
     }
 
     /// Returns the options with the remaining timeout.
@@ -167,11 +160,9 @@ impl<M: Protocol> TypedHandle<M> {
         &self,
         query: M::Query,
     ) -> impl Future<Output = Result<(Index, M::Answer), TypedError>> + Send {
-        let mut payload = Vec::new();
-        let encoded = Encoding::Lossless.encode(&query, &mut payload);
+        let payload = encode_query(&query);
         async move {
-            encoded.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
-            let (index, answer) = self.ask_when_started(Query::Ask(&payload)).await?;
+            let (index, answer) = self.ask_when_started(Query::Ask(&payload?)).await?;
             Ok((Index(index), answer))
         }
     }

@@ -1,7 +1,8 @@
 //! Typed state machines with exactly-once commands.
 //!
-//! Implement [`TypedMachine`] for a state in memory, or [`TypedExternalState`] for one in a file or database. Pass it
-//! to [`Builder::state_machine`](crate::Builder::state_machine), and get a [`TypedHandle`] from
+//! For a state in memory, put [`machine`](macro@crate::machine) on an `impl` block, or implement [`TypedMachine`] by
+//! hand. For one in a file or database, implement [`TypedExternalState`]. Pass it to
+//! [`Builder::state_machine`](crate::Builder::state_machine), and get a [`TypedHandle`] from
 //! [`Node::typed`](crate::Node::typed). The handle works on any node, and retries across elections.
 //!
 //! ```
@@ -15,13 +16,19 @@ mod client;
 mod external;
 pub(crate) mod gateway;
 mod handle;
+#[cfg(feature = "memory")]
+pub(crate) mod roaming;
 mod runs;
 mod subscription;
+pub(crate) mod waits;
 
 #[cfg(feature = "client")]
 pub use coracle_client::typed::RemoteHandle;
 pub use coracle_core::{Index, LogTime};
-pub use coracle_typed::{ApplyContext, CustomSnapshot, Protocol, SnapshotError, Typed, TypedError, TypedMachine};
+pub use coracle_typed::{
+    ApplyContext, Argument, Caller, CommandCall, Connection, CustomSnapshot, Method, Permit, Protocol, QueryCall,
+    SnapshotError, Timers, Typed, TypedError, TypedMachine, Watch,
+};
 
 pub use self::{
     changes::{Change, ChangeKind, TypedChanges},

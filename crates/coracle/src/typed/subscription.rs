@@ -10,9 +10,9 @@ use bytes::Bytes;
 use coracle_core::Index;
 use coracle_node::{CommittedCommand, Consistency, SubscriptionError};
 use coracle_typed::{
-    Protocol,
+    Caller, Protocol,
     internal::Encoding,
-    wire::{Command, Ineffective, Query, run_start},
+    wire::{Command, Ineffective, Query, caller_of, run_start},
 };
 use futures_util::{Stream, StreamExt, stream};
 
@@ -29,6 +29,8 @@ pub struct AppliedCommand<C> {
     pub index: Index,
     /// The version that the command was proposed with.
     pub version: u32,
+    /// The user who has sent the command, as in its context.
+    pub caller: Option<Caller>,
     /// The command.
     pub command: C,
 }
@@ -37,6 +39,7 @@ pub struct AppliedCommand<C> {
 struct Encoded {
     index: Index,
     version: u32,
+    caller: Option<Caller>,
     encoding: Encoding,
     payload: Bytes,
 }
@@ -100,6 +103,7 @@ fn commands_in(entry: &CommittedCommand) -> Vec<Encoded> {
     let encoded = |index, version, encoding, payload| Encoded {
         index,
         version,
+        caller: caller_of(&entry.data),
         encoding,
         payload: entry.data.slice_ref(payload),
     };
@@ -138,10 +142,10 @@ impl<M: Protocol> Stream for TypedSubscription<M> {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some(commands) = &mut self.commands else { return Poll::Ready(None) };
         let next = std::task::ready!(commands.poll_next_unpin(context)).map(|committed| {
-            let Encoded { index, version, encoding, payload } = committed?;
+            let Encoded { index, version, caller, encoding, payload } = committed?;
             let undecodable =
                 |why| TypedError::Codec(format!("cannot deserialize the command at index {index}: {why}"));
-            Ok(AppliedCommand { index, version, command: encoding.decode(&payload).map_err(undecodable)? })
+            Ok(AppliedCommand { index, version, caller, command: encoding.decode(&payload).map_err(undecodable)? })
         });
         if !matches!(next, Some(Ok(_))) {
             self.commands = None;

@@ -25,6 +25,7 @@ const FEATURES: [(ClusterFormat, &[&str]); 3] = [
             "TTLs above ten years outside the Redis port",
             "expiry of idle clients' cached replies",
             "faster concurrent commands for typed state machines",
+            "new versions of typed state machines, and their callers, wall time and random numbers",
         ],
     ),
 ];

@@ -10602,6 +10602,93 @@ pub mod typed_reply {
         Error(super::Error),
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TypedWaitRequest {
+    /// Up to 4,096 new waits.
+    #[prost(message, repeated, tag = "1")]
+    pub open: ::prost::alloc::vec::Vec<TypedWait>,
+    /// The IDs of waits to cancel, and of permits to return. They are closed after the new waits are opened.
+    #[prost(uint64, repeated, tag = "2")]
+    pub close: ::prost::alloc::vec::Vec<u64>,
+}
+/// A wait for one answer or permit. To watch a query, open another wait after each answer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TypedWait {
+    /// Chosen by the client and echoed in the events. Must be unique among the stream's open waits and permits.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The state machine's name.
+    #[prost(string, tag = "2")]
+    pub state_machine: ::prost::alloc::string::String,
+    /// The encoded query, of up to 64 KiB.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub query: ::prost::bytes::Bytes,
+    /// Without a goal, the wait ends with the current answer.
+    #[prost(oneof = "typed_wait::Goal", tags = "4, 5")]
+    pub goal: ::core::option::Option<typed_wait::Goal>,
+}
+/// Nested message and enum types in `TypedWait`.
+pub mod typed_wait {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Seen {
+        /// The index that came with an answer.
+        #[prost(uint64, tag = "1")]
+        pub index: u64,
+        /// The 64-bit XXH3 hash of the encoded answer, without the index.
+        #[prost(fixed64, tag = "2")]
+        pub hash: u64,
+    }
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Permit {}
+    /// Without a goal, the wait ends with the current answer.
+    #[non_exhaustive]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Goal {
+        /// Waits for an answer that has a higher index and another hash.
+        #[prost(message, tag = "4")]
+        After(Seen),
+        /// Waits until the query, which must answer with a count, exceeds the node's open permits for it.
+        #[prost(message, tag = "5")]
+        Permit(Permit),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TypedWaitResponse {
+    /// Events, in order for each wait.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<TypedWaitEvent>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TypedWaitEvent {
+    /// The wait's ID.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(oneof = "typed_wait_event::Event", tags = "2, 3, 4, 5")]
+    pub event: ::core::option::Option<typed_wait_event::Event>,
+}
+/// Nested message and enum types in `TypedWaitEvent`.
+pub mod typed_wait_event {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Started {}
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Granted {}
+    #[non_exhaustive]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Event {
+        /// The node has confirmed with a leader that it is up to date. One more event follows.
+        #[prost(message, tag = "2")]
+        Started(Started),
+        /// The wait has ended with this answer or failure.
+        #[prost(message, tag = "3")]
+        Response(super::TypedResponse),
+        /// The permit is open until the client closes it, or for about a second.
+        #[prost(message, tag = "4")]
+        Granted(Granted),
+        /// The wait has ended with an error. Open it again if that is temporary.
+        #[prost(message, tag = "5")]
+        Error(super::Error),
+    }
+}
 /// Generated client implementations.
 pub mod typed_machine_client {
     #![allow(
@@ -10820,6 +10907,32 @@ pub mod typed_machine_client {
                 .insert(GrpcMethod::new("coracle.v1.TypedMachine", "Pipeline"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Waits for other answers to queries, and for permits. Waits belong to this node, and end with an error when its
+        /// leader changes.
+        pub async fn wait(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::TypedWaitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::TypedWaitResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.TypedMachine/Wait",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.TypedMachine", "Wait"));
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -10873,6 +10986,18 @@ pub mod typed_machine_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::TypedPipelineRequest>>,
         ) -> std::result::Result<tonic::Response<Self::PipelineStream>, tonic::Status>;
+        /// Server streaming response type for the Wait method.
+        type WaitStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::TypedWaitResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Waits for other answers to queries, and for permits. Waits belong to this node, and end with an error when its
+        /// leader changes.
+        async fn wait(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::TypedWaitRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::WaitStream>, tonic::Status>;
     }
     /// Sends commands and queries to a typed state machine, if the application has enabled that.
     /// Values use the lossless MessagePack encoding of the `coracle-typed` crate.
@@ -11168,6 +11293,54 @@ pub mod typed_machine_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PipelineSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.TypedMachine/Wait" => {
+                    #[allow(non_camel_case_types)]
+                    struct WaitSvc<T: TypedMachine>(pub Arc<T>);
+                    impl<
+                        T: TypedMachine,
+                    > tonic::server::StreamingService<super::TypedWaitRequest>
+                    for WaitSvc<T> {
+                        type Response = super::TypedWaitResponse;
+                        type ResponseStream = T::WaitStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::TypedWaitRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TypedMachine>::wait(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WaitSvc(inner);
                         let codec = crate::codec::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -51,7 +51,11 @@ impl Replica {
 
     /// Returns whether commands wait for the voters' clocks, as they do for a round trip after an election.
     pub(super) fn awaits_date(&mut self) -> bool {
-        if !self.is_dating() || self.date().is_precise() {
+        let lacks_date = match self.is_dating() {
+            true => !self.date().is_precise(),
+            false => self.times.state.reads_wall_time() && self.wall_time().is_none(),
+        };
+        if !lacks_date {
             self.dates.give_up_at = None;
             return false;
         }

@@ -162,10 +162,11 @@ impl Replica {
     }
 
     /// Returns whether a new leader's commands have to wait for its clock. They would otherwise void the time that it
-    /// has inherited, or the date from which the outage counts.
+    /// has inherited or the date from which the outage counts, or read the wall time from before the outage.
     pub(super) fn awaits_log_clock(&self) -> bool {
         let is_behind = || self.times.state.time().is_some_and(|time| time < self.times.inherited());
-        self.is_resuming() || (self.times.leading.clock.is_none() && is_behind())
+        let needs_date = || self.times.state.reads_wall_time() && self.keeps_wall_time();
+        self.is_resuming() || (self.times.leading.clock.is_none() && (is_behind() || needs_date()))
     }
 
     /// Writes the time in front of commands if the last one in the log is too old for them.

@@ -72,7 +72,7 @@ impl Replica {
     }
 
     /// Returns whether this node leads a group that has dated time entries or date entries.
-    fn keeps_wall_time(&self) -> bool {
+    pub(super) fn keeps_wall_time(&self) -> bool {
         self.raft.is_leader()
             && self.wall.own_origin.is_some()
             && (self.times.state.time().is_some() || self.is_dating())
@@ -134,13 +134,11 @@ impl Replica {
         self.wall.leading.written = self.wall.leading.clock.origin(self.now);
     }
 
-    /// Returns whether the state lacks the date from which it would count the next outage, or has one that the voters
-    /// have since corrected.
+    /// Returns whether the state needs a date and has none from this term, or one that the voters have since corrected.
     pub(super) fn is_date_outdated(&self) -> bool {
         let Leading { clock, written, .. } = &self.wall.leading;
-        let Some(agreed) = self.times.state.has_expiring_keys().then(|| clock.origin(self.now)).flatten() else {
-            return false;
-        };
+        let is_needed = self.times.state.has_expiring_keys() || self.times.state.reads_wall_time();
+        let Some(agreed) = is_needed.then(|| clock.origin(self.now)).flatten() else { return false };
         written.is_none_or(|written| {
             written.earliest.abs_diff(agreed.earliest).max(written.latest.abs_diff(agreed.latest)) > CORRECTION_MILLIS
         })

@@ -233,6 +233,18 @@ impl Caller {
         self.0.access.version()
     }
 
+    /// Waits until the client loses its access, and returns the reason.
+    pub(crate) async fn revoked(self) -> Error {
+        loop {
+            let version = self.version();
+            match (self.user(), &self.0.access.users) {
+                (Err(error), _) => return error,
+                (Ok(_), Some(users)) => users.changed(version).await,
+                (Ok(_), None) => std::future::pending().await,
+            }
+        }
+    }
+
     /// Waits until the user table changes from this version.
     pub(super) async fn changed(self, version: u64) {
         if let Some(users) = &self.0.access.users {

@@ -24,7 +24,7 @@ pub(super) struct Connection {
     /// The node's progress until then.
     pub(super) bootstrap: BootstrapControl,
     pub(super) activity: Activity,
-    peer: Peer,
+    pub(super) peer: Peer,
     /// The last authenticated client with its header, cached because password checks are expensive.
     latest: Mutex<Option<(Option<HeaderValue>, Caller)>>,
 }

@@ -1,6 +1,6 @@
-//! A node's HTTP port: Prometheus metrics, health checks and the dashboard.
+//! A node's HTTP port: Prometheus metrics, health checks, the dashboard, and JSON calls to a typed state machine.
 //!
-//! All requests are read-only. [`respond`] lists the paths.
+//! Only those [`calls`] can write. [`respond`] lists the paths.
 //!
 //! Fault injection lives in `cargo xtask cluster`, because with controls in the node, one wrong flag would let a
 //! browser kill production nodes.
@@ -13,6 +13,7 @@
 //! The node fetches the other members' state, so a browser needs one address and one login. It does so once a second
 //! even without viewers, so that its charts cover the past. A slow viewer skips updates rather than blocking the node.
 
+mod calls;
 mod events;
 mod feed;
 mod folder;

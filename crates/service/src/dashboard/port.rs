@@ -13,11 +13,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, task::JoinSet, time::Instant};
 use tonic::codegen::http;
 
-use super::{feed::Feed, host, login::Connection, respond::respond};
+use super::{calls, feed::Feed, host, login::Connection, respond::respond};
 use crate::{
     admin::LocalNode,
     auth::AccessControl,
     listener::{Activity, PortSecurity, ServingTask},
+    typed::ServedMachine,
 };
 
 /// Connection limit. A browser opens up to six.
@@ -43,6 +44,8 @@ pub(super) struct Served {
     pub(super) names: Vec<String>,
     /// Whether only users may see keys.
     pub(super) hides_keys: bool,
+    /// The state machine behind `/call`, if the application serves one.
+    pub(super) typed: Option<Arc<ServedMachine>>,
 }
 
 impl HttpPort {
@@ -69,6 +72,7 @@ impl HttpPort {
         local: &Arc<LocalNode>,
         access: &AccessControl,
         advertised: Option<&str>,
+        typed: Option<Arc<ServedMachine>>,
         tasks: &mut JoinSet<()>,
     ) -> ServingTask {
         let feed = Arc::new(Feed::new(local.node.id()));
@@ -84,6 +88,7 @@ impl HttpPort {
             feed,
             names,
             hides_keys,
+            typed,
         });
         self.task
     }
@@ -105,12 +110,16 @@ async fn serve(
         let account = peer.account.clone();
         let connection = Arc::new(Connection::new(Arc::clone(&served), control.clone(), peer, activity.clone()));
         let service = service_fn(move |request: http::Request<Incoming>| {
-            let (connection, (head, _)) = (Arc::clone(&connection), request.into_parts());
+            let connection = Arc::clone(&connection);
+            let (head, body) = request.into_parts();
             async move {
                 let _busy = connection.activity.begin_request();
                 let began = Instant::now();
-                let response = respond(&connection, &head).await;
-                connection.activity.account().record_request(head.uri.path(), began.elapsed());
+                let response = respond(&connection, &head, body).await;
+                // A call that waits is not slow.
+                if !calls::is_waiting(&head) {
+                    connection.activity.account().record_request(head.uri.path(), began.elapsed());
+                }
                 Ok::<_, Infallible>(response)
             }
         });
@@ -123,7 +132,7 @@ async fn serve(
                     tracing::debug!(%error, "HTTP connection failed");
                 },
                 () = activity.closing() => {}
-                // There is nothing to wait for: requests only read, and event streams never end.
+                // Event streams and waits never end. A command's client sees an unknown outcome, as after a crash.
                 () = activity.draining() => {}
             }
         });

@@ -9,6 +9,7 @@ use coracle::{
     level::{Error, Result, auth::UserId},
 };
 use http_body::Body as HttpBody;
+use hyper::body::Incoming;
 use serde_json::Value as Json;
 use tonic::{
     body::Body,
@@ -20,7 +21,7 @@ use tonic::{
 };
 
 use super::{
-    folder,
+    calls, folder,
     keys::{self, Query},
     login::Connection,
     page,
@@ -48,11 +49,17 @@ const HEADERS: [(&str, &str); 5] = [
 ];
 
 /// Responds to a request. Health checks need neither authentication nor TLS, because probes often support neither.
-pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
+pub(super) async fn respond(connection: &Connection, head: &Parts, body: Incoming) -> Response {
     let served = connection.served.get();
     let mut response = match (head.uri.path().strip_prefix("/health/"), served) {
+        (_, Some(served)) if let Some(machine) = served.typed.as_ref().filter(|_| calls::is_call(head)) => {
+            calls::respond(connection, served, machine, head, body)
+                .await
+                .unwrap_or_else(|error| from_error(&error, head))
+        }
+        (_, None) if calls::is_call(head) => text(StatusCode::SERVICE_UNAVAILABLE, not_started(connection)),
         _ if ![Method::GET, Method::HEAD].contains(&head.method) => {
-            let rejection = text(StatusCode::METHOD_NOT_ALLOWED, "this port only accepts GET requests");
+            let rejection = text(StatusCode::METHOD_NOT_ALLOWED, "this path only accepts GET requests");
             with_header(rejection, ALLOW, "GET, HEAD")
         }
         (Some(check), _) => health(check, connection),
@@ -148,7 +155,7 @@ fn from_error(error: &Error, head: &Parts) -> Response {
     text(status, &error.to_string())
 }
 
-fn text(status: StatusCode, text: &str) -> Response {
+pub(super) fn text(status: StatusCode, text: &str) -> Response {
     let mut response = with_type("text/plain; charset=utf-8", printable(text) + "\n");
     *response.status_mut() = status;
     response
@@ -162,7 +169,7 @@ pub(super) fn with_type(
     with_header(Response::new(Body::new(content)), CONTENT_TYPE, kind)
 }
 
-fn with_header(mut response: Response, name: HeaderName, value: &'static str) -> Response {
+pub(super) fn with_header(mut response: Response, name: HeaderName, value: &'static str) -> Response {
     response.headers_mut().insert(name, HeaderValue::from_static(value));
     response
 }

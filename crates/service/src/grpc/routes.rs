@@ -74,7 +74,7 @@ pub(super) static ROUTES: [Route; 16] = [
         ..Route::new(key_value_store_server::SERVICE_NAME, Right::User, serve!(key_value: KeyValueStoreServer))
     },
     Route {
-        streams: &["Pipeline"],
+        streams: &["Pipeline", "Wait"],
         needs_leader: true,
         ..Route::new(
             typed_machine_server::SERVICE_NAME,

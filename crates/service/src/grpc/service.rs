@@ -94,7 +94,7 @@ impl Default for ApiLimits {
 pub(crate) struct OptionalApis {
     #[cfg(feature = "etcd")]
     pub(crate) etcd: Option<Arc<EtcdApi>>,
-    pub(crate) typed: Option<ServedMachine>,
+    pub(crate) typed: Option<Arc<ServedMachine>>,
 }
 
 /// Serves the API until `stop` completes. Then waits for the requests in flight; the caller applies the timeout.
@@ -116,7 +116,7 @@ pub(crate) async fn serve(
         etcd.iter().for_each(|etcd| etcd.server.stop());
         stop_sender.send_replace(true);
     };
-    let typed = optional.typed.map(|machine| Arc::new(TypedApi::new(machine, limits, stopping.clone())));
+    let typed = optional.typed.map(|machine| Arc::new(TypedApi { machine, limits, stopping: stopping.clone() }));
     let api = Arc::new(Api {
         maintenance: Arc::new(MaintenanceService::new(access.clone(), Arc::clone(&node), stopping.clone())),
         kv: Arc::new(KvService { kv: access.anyone().kv(), limits, stopping }),

@@ -93,7 +93,7 @@ impl GrpcPort {
         local: Arc<LocalNode>,
         access: AccessControl,
         key: SigningKey,
-        typed: Option<ServedMachine>,
+        typed: Option<Arc<ServedMachine>>,
     ) -> ServingTask {
         let GrpcPort { not_ready, listener, security, limits, phase, bound_at } = self;
         not_ready.stop().await;

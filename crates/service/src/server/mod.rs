@@ -404,10 +404,10 @@ impl Listeners {
                 feed.spawn(auth::ticket::delete_secret(Arc::clone(&local)));
             }
             OtherGroups::of(node.group()).iter().for_each(OtherGroups::mark_own_as_served);
-            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key, typed).await));
+            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone(), key, typed.clone()).await));
         }
         if let Some(port) = self.http {
-            ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
+            ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), typed, &mut feed)));
         }
         #[cfg(feature = "redis")]
         if let Some(port) = self.redis {

@@ -14,4 +14,10 @@ coracle_storage::internal::simulator::declare_probes! {
     REMOVAL_SUSPENDS: Bug;
     /// Only the last command in a repeated run is recorded as having no effect.
     REPEATED_RUN_IN_FEED: Bug;
+    /// Installing a snapshot does not repeat the waiting queries.
+    SNAPSHOT_WAKES_NO_WAITER: Bug;
+    /// Timers request no wake-up for those that exceed an entry's limit.
+    TIMER_BACKLOG_FORGOTTEN: Bug;
+    /// The group accepts an announcement that contradicts another member's commands.
+    CONFLICTING_COMMANDS_ACCEPTED: Bug;
 }

@@ -13,11 +13,11 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Ledger, Written, check_version, put_response, rows::Row};
 use crate::{
-    ApplyContext,
+    ApplyContext, Caller,
     codec::{Encoding, token::NIL},
     history::Cause,
     internal::probes,
-    wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response, split_user},
+    wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response, split_caller, split_user},
 };
 
 /// Number of no-op commands to remember for change data capture.
@@ -38,6 +38,8 @@ pub struct Call<'a> {
     once: Option<IdempotencyKey>,
     /// The user whose budget the reply counts against.
     user: Option<UserId>,
+    /// The caller's name, and whether it is an admin.
+    caller: Option<(&'a str, bool)>,
     version: u32,
     pub(crate) encoding: Encoding,
     pub(crate) payload: &'a [u8],
@@ -47,12 +49,21 @@ impl Ledger {
     /// Returns the application's command in an entry. Pass any other entry to [`Ledger::step`].
     #[inline(always)]
     pub fn call<'a>(&self, entry: &'a Entry) -> Option<Call<'a>> {
-        let (user, data) = split_user(&entry.data);
+        let (caller, data) = split_caller(&entry.data);
+        let (user, data) = split_user(data);
         let Command::Apply { once, version, encoding, payload } = Command::decode_apply(data)? else { return None };
         // Before its cluster format is active, a kind of entry is not a command.
         let is_known = (encoding == Encoding::Legacy || self.encoding == Encoding::Lossless)
-            && (user.is_none() || self.status.initial.recorded.is_some());
-        (entry.kind == EntryKind::Command && is_known).then_some(Call { once, user, version, encoding, payload })
+            && (user.is_none() || self.status.initial.recorded.is_some())
+            && (caller.is_none() || self.has_runs());
+        (entry.kind == EntryKind::Command && is_known).then_some(Call {
+            once,
+            user,
+            caller,
+            version,
+            encoding,
+            payload,
+        })
     }
 
     /// Decodes a command that must be executed: run the [migrations](Ledger::migrations), apply it with
@@ -75,7 +86,12 @@ impl Ledger {
             return Ok(None);
         }
         match self.accept(index, call.version, is_skipped, call.encoding, call.payload)? {
-            Ok(command) => Ok(Some(command)),
+            Ok(command) => {
+                if let Some((name, is_admin)) = call.caller {
+                    self.context.caller = Some(Caller::new(name, is_admin));
+                }
+                Ok(Some(command))
+            }
             Err(rejection) => {
                 // The session caches the rejection, so that every retry gets the same result.
                 if let Some(once) = call.once {
@@ -238,6 +254,8 @@ impl Ledger {
     pub(super) fn enter(&mut self, index: Index, version: u32) {
         self.previous_version = self.version();
         self.context.reset(index, self.time, version, self.version(), self.deadlines.len());
+        self.context.now = self.wall.map_or(0, |wall| wall.now);
+        self.context.seed = self.seed;
         if version > self.version() {
             probes::STATE_MIGRATED.reach();
             self.status.versions.state = version;

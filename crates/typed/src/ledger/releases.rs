@@ -1,15 +1,52 @@
-//! Guards against releases that start from another initial state (C20).
+//! Guards against releases that start from another initial state, or have other commands (C20).
 
-use coracle_core::Index;
-use coracle_storage::StorageError;
+use bytes::Bytes;
+use coracle_core::{Index, NodeId};
+use coracle_storage::{Result, StorageError};
 
 use super::{Ledger, Step, rows::Row};
 use crate::{
     initial::{Origin, Recorded},
+    internal::probes,
+    signatures::Release,
     wire::Response,
 };
 
 impl Ledger {
+    /// Records a member's version, and its commands if it lists them.
+    pub(super) fn announce(&mut self, node: NodeId, version: u32, signatures: Option<&[u8]>) -> Bytes {
+        if let Some(recorded) = self.status.versions.members.get_mut(&node) {
+            *recorded = version;
+            let previous = self.status.described.remove(&node);
+            self.status.described.extend(signatures.map(|signatures| (node, Bytes::copy_from_slice(signatures))));
+            if previous.as_deref() != signatures {
+                self.note(Row::Described(node));
+            }
+        }
+        self.note(Row::Versions);
+        Response::Done(&[]).encode()
+    }
+
+    /// Records a member's version and commands, unless they contradict another member's. Fails if they do, and this
+    /// process has proposed them.
+    pub(super) fn describe(&mut self, node: NodeId, version: u32, signatures: &[u8]) -> Result<Bytes> {
+        let Some(release) = Release::decode(version, signatures) else { return Ok(Response::Undecodable.encode()) };
+        let conflict =
+            self.status.described.iter().filter(|(member, _)| **member != node).find_map(|(member, theirs)| {
+                release.conflict(*member, &Release::decode(*self.status.versions.members.get(member)?, theirs)?)
+            });
+        let Some(conflict) = conflict.filter(|_| !probes::CONFLICTING_COMMANDS_ACCEPTED.is_on()) else {
+            return Ok(self.announce(node, version, Some(signatures)));
+        };
+        if self.link.announcer.get() == Some(&node) && self.link.signatures == signatures {
+            let name = self.link.type_name();
+            return Err(StorageError::Application(format!(
+                "this release of {name} cannot join the running ones: {conflict}; nothing is lost, and the other members are unaffected"
+            )));
+        }
+        Ok(Response::Undecodable.encode())
+    }
+
     /// Applies an entry that stores the initial state. The first one wins, unless a command has overtaken it.
     pub(super) fn initialize<'a>(&mut self, after: Index, state: &'a [u8]) -> Step<'a> {
         let reply = Response::Done(&[]).encode();

@@ -4,13 +4,16 @@
 //! |---|---|
 //! | `C` | log time (u64), first index covered by the `K` rows (u64) |
 //! | `D`, deadline (u64) | number of requests (u64), or empty if one came before cluster format 15 |
+//! | `E` | the cluster that has last added to the random seed (u64), and the seed (32 bytes) |
 //! | `F` | last index that has changed the application's state (u64); exists from cluster format 15 on |
 //! | `G` | 0 and the members that offer the key-value store (u64 each), or 1 and that store's first membership |
 //! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 19 on |
 //! | `K`, index (u64) at which a command had no effect | empty |
+//! | `M`, member's ID (u64) | the commands that it has announced |
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
+//! | `W` | the voters' Unix time at log time zero, and the highest time so far (i64 each, in milliseconds) |
 //! | `e` | empty; exists from format 24 on, in which the session table's replies expire |
 //! | `z` | first and last index with data that 0.1.4 or older has skipped, until the loss is accepted (u64 each) |
 //! | `zn` | the index in `F`, while a new group awaits its first migration; ignored if they differ (u64) |
@@ -22,12 +25,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::{Index, LogTime, NodeId};
+use coracle_core::{ClusterId, Index, LogTime, NodeId};
 use coracle_storage::{KvBatch, KvOp, Result, StorageError};
 use coracle_tables::{comparison::AlarmOnlyComparisons, session::SessionTable};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{Ledger, check_version};
+use super::{Ledger, Wall, check_version};
 use crate::{
     codec::Encoding,
     initial::{Origin, Recorded},
@@ -43,6 +46,9 @@ pub type Rows = BTreeMap<Bytes, Bytes>;
 pub(super) enum Row {
     Clock,
     Deadline(u64),
+    Seed,
+    Described(NodeId),
+    Wall,
     Format,
     Store,
     Initial,
@@ -60,6 +66,9 @@ impl Row {
         match self {
             Row::Clock => "C".into(),
             Row::Deadline(at) => numbered(b'D', at),
+            Row::Seed => "E".into(),
+            Row::Described(node) => numbered(b'M', node.0),
+            Row::Wall => "W".into(),
             Row::Format => "F".into(),
             Row::Store => "G".into(),
             Row::Initial => "I".into(),
@@ -100,6 +109,12 @@ impl Ledger {
                 (self.time, self.ineffective_from) = (LogTime::from_millis(value.get_u64()), value.get_u64())
             }
             (b'D', 8, 0 | 8) => self.deadlines.extend([(number.get_u64(), value.try_get_u64().unwrap_or(0))]),
+            (b'E', 0, 40) => {
+                self.status.seeded_by = Some(ClusterId(value.get_u64()));
+                value.copy_to_slice(&mut self.seed.0);
+            }
+            (b'M', 8, _) => self.status.described.extend([(NodeId(number.get_u64()), Bytes::copy_from_slice(value))]),
+            (b'W', 0, 16) => self.wall = Some(Wall { origin: value.get_i64(), now: value.get_i64() }),
             (b'F', 0, 8) => (self.encoding, self.changed) = (Encoding::Lossless, Index(value.get_u64())),
             (b'G', 0, _) => self.status.store = StoreRecord::decode(value)?,
             (b'I', 0, 1) => {
@@ -129,6 +144,9 @@ impl Ledger {
         Some(match row {
             Row::Clock => numbers(&[self.time.as_millis(), self.ineffective_from]),
             Row::Deadline(at) => numbers(Some(*self.deadlines.get(&at)?).filter(|count| *count > 0).as_slice()),
+            Row::Seed => [&self.status.seeded_by?.0.to_be_bytes()[..], &self.seed.0].concat().into(),
+            Row::Described(node) => self.status.described.get(&node)?.clone(),
+            Row::Wall => self.wall.map(|wall| numbers(&[wall.origin.cast_unsigned(), wall.now.cast_unsigned()]))?,
             Row::Format => (self.encoding == Encoding::Lossless).then(|| numbers(&[self.changed.0]))?,
             Row::Store => self.status.store.encode()?,
             Row::Initial => Bytes::from(vec![self.status.initial.recorded? as u8]),
@@ -151,6 +169,7 @@ impl Ledger {
     /// Returns the rows that the log alone determines, except for the session table's.
     fn own_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
         let rows = [Row::Clock, Row::Versions, Row::Format, Row::Store, Row::Initial, Row::Comparisons].into_iter();
+        let rows = rows.chain([Row::Seed, Row::Wall]).chain(self.status.described.keys().copied().map(Row::Described));
         let rows = rows.chain(self.deadlines.keys().copied().map(Row::Deadline));
         let rows = rows.chain(self.ineffective.iter().copied().map(Row::Ineffective));
         let rows = rows.chain(self.confirmed.iter().copied().map(Row::Skip));

@@ -51,7 +51,8 @@ impl Run<'_> {
 }
 
 impl Ledger {
-    /// Returns whether the cluster format has runs. They came with the expiry of replies, which the sessions record.
+    /// Returns whether the cluster format has runs, callers, wall time, a seed and announced commands. They came with
+    /// the expiry of replies, which the sessions record.
     pub(super) fn has_runs(&self) -> bool {
         self.sessions.can_expire()
     }

@@ -21,8 +21,11 @@ use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use prost::Message;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::{Answered, TypedService};
-use crate::grpc::pipeline::{ANSWER_OVERHEAD, Executor};
+use super::TypedService;
+use crate::{
+    grpc::pipeline::{ANSWER_OVERHEAD, Executor},
+    typed::calls::Answered,
+};
 
 /// Size of the answers that the stream takes at once. It charges for them only after their reservations have ended, and
 /// waiting queries may take that memory in between.

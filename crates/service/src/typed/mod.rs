@@ -1,4 +1,8 @@
-//! The rules by which a server admits remote requests to a typed state machine.
+//! The rules by which a server admits remote requests to a typed state machine. Every port passes its requests through
+//! [`calls`].
+
+pub(crate) mod calls;
+mod in_process;
 
 use std::{
     fmt,
@@ -12,13 +16,24 @@ use coracle::{
     level::{Error, Result},
     typed::{Protocol, TypedError},
 };
+use futures_util::future::BoxFuture;
+use serde_json::Value;
 
+pub(crate) use self::in_process::InProcessClient;
+use self::{
+    calls::Openings,
+    in_process::{InProcess, UserSessions},
+};
+use crate::json::{self, CallError};
+
+type JsonCall<'a> = BoxFuture<'a, std::result::Result<Value, CallError>>;
 type Rule<T> = Box<dyn Fn(&str, &T) -> bool + Send + Sync>;
 
 /// The commands and queries that users other than admins may send, for
 /// [`Builder::typed_with`](crate::Builder::typed_with). The default allows none.
 ///
-/// A rule receives the user's name and the request. It runs on the server's runtime, so it must not block.
+/// A rule receives the user's name and the request. The rule for queries also covers watches and permits.
+/// It runs on the server's runtime, so it must not block.
 ///
 /// ```
 /// # use coracle::typed::Protocol;
@@ -67,6 +82,10 @@ pub(crate) trait TypedChecks: Send + Sync {
     fn has_commands(&self) -> bool;
     fn command(&self, user: Option<&str>, command: &[u8], version: u32) -> Result<CheckedCommand>;
     fn query(&self, user: Option<&str>, query: &[u8]) -> Result<CheckedQuery>;
+    /// See [`json::methods`].
+    fn methods(&self) -> Value;
+    /// See [`json::call`].
+    fn call_json<'a>(&self, client: InProcessClient, method: &'a str, arguments: &'a [u8], wait: bool) -> JsonCall<'a>;
 }
 
 impl<M: Protocol> TypedChecks for TypedAccess<M> {
@@ -85,6 +104,14 @@ impl<M: Protocol> TypedChecks for TypedAccess<M> {
 
     fn query(&self, user: Option<&str>, query: &[u8]) -> Result<CheckedQuery> {
         check("query", user, &*self.queries, || CheckedQuery::new::<M>(query))
+    }
+
+    fn methods(&self) -> Value {
+        json::methods::<M>()
+    }
+
+    fn call_json<'a>(&self, client: InProcessClient, method: &'a str, arguments: &'a [u8], wait: bool) -> JsonCall<'a> {
+        Box::pin(async move { json::call(&InProcess::<M>::new(client), method, arguments, wait).await })
     }
 }
 
@@ -108,15 +135,26 @@ fn check<T, C>(
 
 /// A typed state machine that a server offers.
 pub(crate) struct ServedMachine {
-    pub(crate) name: String,
-    pub(crate) gateway: Gateway,
+    name: String,
+    gateway: Gateway,
     pub(crate) checks: Arc<dyn TypedChecks>,
+    openings: Openings,
+    sessions: UserSessions,
 }
 
 impl ServedMachine {
-    pub(crate) fn new(checks: Arc<dyn TypedChecks>, node: &Node) -> std::result::Result<ServedMachine, crate::Error> {
+    pub(crate) fn new(
+        checks: Arc<dyn TypedChecks>,
+        node: &Node,
+    ) -> std::result::Result<Arc<ServedMachine>, crate::Error> {
         let gateway = checks.gateway(node).map_err(crate::Error::Typed)?;
         let name = node.group().machine_id().name.clone().ok_or(crate::Error::UnnamedMachine)?;
-        Ok(ServedMachine { name, gateway, checks })
+        Ok(Arc::new(ServedMachine {
+            name,
+            gateway,
+            checks,
+            openings: Openings::new(),
+            sessions: UserSessions::default(),
+        }))
     }
 }

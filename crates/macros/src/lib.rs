@@ -1,0 +1,39 @@
+#![doc = include_str!("../README.md")]
+
+mod attributes;
+mod check;
+mod client;
+mod machine;
+mod model;
+mod types;
+
+use proc_macro2::TokenStream;
+use quote::{ToTokens, quote};
+use syn::{Error, Item};
+
+/// Implements `TypedMachine` from an `impl` block, and generates a client. This is `coracle::machine`.
+#[proc_macro_attribute]
+pub fn machine(arguments: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    expand(&quote!(::coracle::typed), arguments.into(), item.into()).into()
+}
+
+/// Like `coracle::machine`, for a crate that depends only on `coracle-client`. This is `coracle_client::machine`.
+#[proc_macro_attribute]
+pub fn client_machine(arguments: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    expand(&quote!(::coracle_client::typed), arguments.into(), item.into()).into()
+}
+
+/// Expands the attribute. `typed` is the path of the module with the traits.
+///
+/// The item is emitted even after an error, so that the compiler and editors still see its methods.
+fn expand(typed: &TokenStream, arguments: TokenStream, item: TokenStream) -> TokenStream {
+    let Ok(Item::Impl(mut block)) = syn::parse2(item.clone()) else {
+        let error = Error::new(proc_macro2::Span::call_site(), "put this attribute on the type's `impl` block");
+        return [error.into_compile_error(), item].into_iter().collect();
+    };
+    let generated = match model::Machine::take_from(&mut block, arguments) {
+        Ok(model) => [machine::generate(typed, &model), client::generate(typed, &model)].into_iter().collect(),
+        Err(errors) => errors.into_iter().map(Error::into_compile_error).collect::<TokenStream>(),
+    };
+    [block.into_token_stream(), generated].into_iter().collect()
+}
