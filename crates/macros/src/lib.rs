@@ -7,8 +7,8 @@ mod machine;
 mod model;
 mod types;
 
-use proc_macro2::TokenStream;
-use quote::{ToTokens, quote};
+use proc_macro2::{Span, TokenStream};
+use quote::quote;
 use syn::{Error, Item};
 
 /// Implements `TypedMachine` from an `impl` block, and generates a client. This is `coracle::machine`.
@@ -27,13 +27,20 @@ pub fn client_machine(arguments: proc_macro::TokenStream, item: proc_macro::Toke
 ///
 /// The item is emitted even after an error, so that the compiler and editors still see its methods.
 fn expand(typed: &TokenStream, arguments: TokenStream, item: TokenStream) -> TokenStream {
-    let Ok(Item::Impl(mut block)) = syn::parse2(item.clone()) else {
-        let error = Error::new(proc_macro2::Span::call_site(), "put this attribute on the type's `impl` block");
-        return [error.into_compile_error(), item].into_iter().collect();
+    let mut block = match syn::parse2(item.clone()) {
+        Ok(Item::Impl(block)) => block,
+        other => {
+            let misplaced = || Error::new(Span::call_site(), "put this attribute on the type's `impl` block");
+            return [other.err().unwrap_or_else(misplaced).into_compile_error(), item].into_iter().collect();
+        }
     };
     let generated = match model::Machine::take_from(&mut block, arguments) {
         Ok(model) => [machine::generate(typed, &model), client::generate(typed, &model)].into_iter().collect(),
         Err(errors) => errors.into_iter().map(Error::into_compile_error).collect::<TokenStream>(),
     };
-    [block.into_token_stream(), generated].into_iter().collect()
+    quote! {
+        #[allow(unreachable_pub, reason = "`pub` marks the methods that clients can call")]
+        #block
+        #generated
+    }
 }

@@ -20,7 +20,7 @@ use crate::{
     ledger::Rows,
 };
 
-/// Snapshot row keys: one for the writer's `VERSION` (u32) and type name, and one for a recent command.
+/// Snapshot row keys: one for the writer's `VERSION` (u32) and `NAME` or else type name, and one for a recent command.
 pub(crate) const WRITER: &[u8] = b"N";
 const SAMPLE: &[u8] = b"L";
 const SAMPLE_BYTES_MAX: usize = 4096;
@@ -38,13 +38,13 @@ impl Sample {
 
     /// Returns the rows for a snapshot.
     pub(crate) fn rows<M: TypedMachine>(&self) -> Vec<(Bytes, Bytes)> {
-        let rows =
-            [(WRITER, [&M::VERSION.to_be_bytes(), type_name::<M>().as_bytes()].concat()), (SAMPLE, self.0.clone())];
+        let name = if M::NAME.is_empty() { type_name::<M>() } else { M::NAME };
+        let rows = [(WRITER, [&M::VERSION.to_be_bytes(), name.as_bytes()].concat()), (SAMPLE, self.0.clone())];
         rows.into_iter().filter(|_| !self.0.is_empty()).map(|(key, value)| (key.into(), value.into())).collect()
     }
 
-    /// Removes the sample from a snapshot's rows. Fails if `M` cannot decode it, unless `M` is a later version, which
-    /// may have dropped a command that is no longer in the log.
+    /// Removes the sample from a snapshot's rows. Fails if `M` cannot decode it, unless `M` is a later version or has
+    /// the writer's `NAME`. It may then have dropped a command that is no longer in the log.
     pub(crate) fn take<M: TypedMachine>(rows: &mut Rows) -> Result<Sample, String> {
         let (Some(mut writer), Some(command)) = (rows.remove(WRITER), rows.remove(SAMPLE)) else {
             return Ok(Sample::default());
@@ -52,6 +52,7 @@ impl Sample {
         match Encoding::Lossless.decode::<M::Command>(&command) {
             Ok(_) => Ok(Sample(command.into())),
             Err(_) if writer.try_get_u32().is_ok_and(|version| version < M::VERSION) => Ok(Sample::default()),
+            Err(_) if !M::NAME.is_empty() && writer == M::NAME => Ok(Sample::default()),
             Err(why) => Err(format!("{} wrote it after a command that does not decode: {why}", writer.escape_ascii())),
         }
     }

@@ -1,5 +1,6 @@
 //! Tests of [`Typed`], driven directly with log entries.
 
+mod context;
 mod large_replies;
 mod runs;
 mod suspension;

@@ -49,7 +49,7 @@ async fn serve(node: &str, kv: &Arc<MemoryKv>) -> (Port, Node, AccessControl) {
     let node = Node::builder().address(node).storage("memory:").build().await.unwrap();
     let access = AccessControl::new(kv.clone(), None).unwrap();
     let ((address, port), mut feed) = (open().await, JoinSet::new());
-    let task = port.start(&LocalNode::start(node.clone(), Default::default()), &access, None, &mut feed);
+    let task = port.start(&LocalNode::start(node.clone(), Default::default()), &access, None, None, &mut feed);
     (Port { address, _tasks: (task, feed) }, node, access)
 }
 

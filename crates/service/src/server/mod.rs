@@ -1,6 +1,8 @@
 //! Binds the client ports and serves a node on them.
 
 #[cfg(test)]
+mod call_tests;
+#[cfg(test)]
 mod group_tests;
 mod grpc_port;
 #[cfg(test)]
