@@ -1,24 +1,22 @@
 //! The `coracle` binary: the server and its command-line client.
 //!
-//! [`cli`] parses the command line and dispatches to [`serve`], which runs a node, or to one of the [`commands`].
-//! Imports only point down, in the order `cli`, `serve`, `commands`, [`common`].
+//! [`cli`] parses the command line and dispatches to [`serve`], which configures a node, or to one of the [`commands`].
+//! The node itself and the operator commands come from `coracle-app`.
 
 #[cfg(unix)]
 mod cli;
 #[cfg(unix)]
 mod commands;
 #[cfg(unix)]
-mod common;
-#[cfg(unix)]
 mod serve;
 
 use std::process::ExitCode;
 
 #[cfg(unix)]
-use crate::{
-    cli::{Cli, Command},
-    common::{exit::Failure, runtime, stderr},
-};
+use coracle_app::internal::common;
+
+#[cfg(unix)]
+use crate::cli::{Cli, Command};
 
 #[cfg(all(unix, feature = "mimalloc"))]
 #[global_allocator]
@@ -31,21 +29,9 @@ fn main() -> ExitCode {
     }
     let cli = Cli::from_env().unwrap_or_else(|error| error.exit());
     if let Command::Serve(args) = &cli.command {
-        serve::allocator::adapt_if_memory_is_tight(args);
+        serve::allocator::adapt_if_memory_is_tight(&args.node);
     }
-    serve::open_files::raise_limit();
-    let threads = if let Command::Serve(args) = &cli.command { Some(serve::threads(args)) } else { None };
-    let is_json = cli.cluster.json;
-    let outcome = match runtime::block_on(threads, cli::run(cli)) {
-        Ok(outcome) => outcome,
-        Err(error) => Err(Failure::io("could not start the runtime", &error)),
-    };
-    let code = match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(is_json),
-    };
-    stderr::flush();
-    code
+    cli.run(cli::run)
 }
 
 #[cfg(not(unix))]

@@ -2,9 +2,10 @@
 
 use std::ffi::OsString;
 
-use clap::{CommandFactory, Error, error::ErrorKind};
+use clap::{Error, error::ErrorKind};
+use coracle_app::internal::positional;
 
-use super::{Cli, values};
+use super::Cli;
 
 /// A command's name, another argument or an empty string, and the equivalent.
 const HABITS: [(&str, &str, &str); 18] = [
@@ -30,14 +31,15 @@ const HABITS: [(&str, &str, &str); 18] = [
 
 /// Replaces a usage error if the command line is another tool's way to do something.
 pub(super) fn explain(error: Error, args: &[OsString]) -> Error {
-    let Some(at) = values::command_at(args).filter(|_| error.use_stderr()) else { return error };
+    let mut definition = Cli::definition();
+    let Some(at) = positional(&definition, args, 1).filter(|_| error.use_stderr()) else { return error };
     let has =
         |word: &str| args[at + 1..].iter().any(|arg| arg.to_str().and_then(|arg| arg.split('=').next()) == Some(word));
     let habit = HABITS.iter().find(|(name, word, _)| args[at] == **name && (word.is_empty() || has(word)));
     let Some((name, word, equivalent)) = habit else { return error };
     let text =
         format!("`coracle {}` is not a command; use `coracle {equivalent}`", format!("{name} {word}").trim_end());
-    Cli::command().error(ErrorKind::InvalidSubcommand, text)
+    definition.error(ErrorKind::InvalidSubcommand, text)
 }
 
 #[cfg(test)]

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use coracle::{
-    client::Credentials,
-    level::{Condition, Expiry, KeyRange, LeaseId},
-};
+use clap::{Parser, error::ErrorKind};
+use coracle::level::{Condition, Expiry, KeyRange, LeaseId};
 
 use super::*;
 use crate::common::exit::Code;
@@ -20,7 +18,18 @@ fn endpoints(line: &str) -> Vec<String> {
 
 #[test]
 fn command_line_definition_is_valid() {
-    Cli::command().debug_assert();
+    Cli::definition().debug_assert();
+}
+
+#[test]
+fn help_lists_each_command_once() {
+    let help = Cli::read(&["coracle".into(), "--help".into()], &|_| None).unwrap_err().to_string();
+    for command in Cli::definition().get_subcommands() {
+        assert_eq!(help.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{command}: {help}");
+    }
+    for part in ["<COMMAND>\n", "\nKeys:\n  put ", "\nTools:\n  bench ", "\nClient options", "\nExit codes"] {
+        assert!(help.contains(part), "{part}: {help}");
+    }
 }
 
 /// Every command and option of version 0.1.0.
@@ -101,104 +110,8 @@ fn parse_error_names_the_option_and_the_reason() {
 }
 
 #[test]
-fn learner_requires_join() {
-    assert!(parse("coracle serve /memory/1 --join /memory/2 --learner").is_ok());
-    for line in ["--learner", "--standby --learner", "--peers /memory/1,/memory/2 --learner"] {
-        let error = parse(&format!("coracle serve /memory/1 {line}")).unwrap_err();
-        assert_eq!(error.exit_code(), 2, "{line}");
-    }
-}
-
-#[test]
-fn serve_rejects_options_for_a_cluster_connection() {
-    let parse = |line: &str| Cli::from_matches(&Cli::command().try_get_matches_from(line.split_whitespace()).unwrap());
-    parse("coracle serve /memory/1").unwrap();
-    parse("coracle --timeout 1s status").unwrap();
-    for line in ["coracle serve /memory/1 --endpoints a:1", "coracle --timeout 1s serve /memory/1"] {
-        let error = parse(line).unwrap_err();
-        assert!(error.exit_code() == 2 && error.to_string().contains("is a client option"), "{error}");
-    }
-}
-
-#[cfg(feature = "tls")]
-#[test]
-fn files_for_tls_are_those_of_the_node_or_of_the_client() {
-    let cli = parse("coracle serve /memory/1 --tls-ca a --tls-cert b --tls-key c --api-tls").unwrap();
-    let Command::Serve(args) = cli.command else { panic!("{:?}", cli.command) };
-    assert!(args.tls.api_tls && args.tls.tls_key == Some("c".into()));
-    assert_eq!(parse("coracle serve /memory/1 --tls-ca a").unwrap_err().exit_code(), 2);
-    for line in ["coracle --tls-ca /nonexistent/ca status", "coracle get k --tls-ca /nonexistent/ca"] {
-        let failure = parse(line).unwrap().cluster.tls.load().unwrap_err();
-        assert!(failure.to_string().contains("/nonexistent/ca"), "{failure}");
-    }
-}
-
-#[test]
-fn credentials_are_a_token_or_a_user_with_a_password() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("credentials");
-    let credentials = |content: &str| {
-        std::fs::write(&file, content).unwrap();
-        parse(&format!("coracle status --credentials {}", file.display())).unwrap().cluster.credentials()
-    };
-    for content in ["abc", "abc\n", "\u{feff}abc\r\n"] {
-        assert_eq!(credentials(content).unwrap(), Some(Credentials::Token("abc".to_owned())), "{content:?}");
-    }
-    let password = Credentials::Password { user: "ada".to_owned(), password: "a: b ".to_owned() };
-    assert_eq!(credentials("ada:a: b \r\n").unwrap(), Some(password));
-    for invalid in ["", "\n", "a\nb"] {
-        assert!(credentials(invalid).unwrap_err().to_string().contains("one line"), "{invalid:?}");
-    }
-    assert_eq!(parse("coracle status").unwrap().cluster.credentials(), Ok(None));
-}
-
-#[test]
-fn roles_have_a_right_and_a_prefix() {
-    let roles = |line: &str| match parse(line).unwrap().command {
-        Command::User(User::Add(args)) => args.roles,
-        other => panic!("{other:?}"),
-    };
-    let found = roles(r"coracle user add ada --role read --role write:a\xff --certificate");
-    let found: Vec<_> = found.iter().map(|role| (&role.right[..], &role.prefix[..])).collect();
-    assert_eq!(found, [("read", &b""[..]), ("write", b"a\xff")]);
-    for role in ["admin:a", "all", "", "read:", "write:"] {
-        let error = Cli::try_parse_from(["coracle", "user", "add", "ada", "--role", role]).unwrap_err();
-        assert_eq!(error.exit_code(), 2, "{role}");
-    }
-}
-
-#[test]
 fn prefix_conflicts_with_bounds() {
     assert_eq!(parse("coracle scan --prefix a --from b").unwrap_err().kind(), ErrorKind::ArgumentConflict);
-}
-
-#[test]
-fn ways_to_become_part_of_a_cluster_exclude_each_other() {
-    for rest in [
-        "--peers /memory/2",
-        "--join /memory/2,/memory/3",
-        "--join /memory/2 --learner",
-        "--standby",
-        "--discover",
-        "--discover --bootstrap-expect 3",
-    ] {
-        parse(&format!("coracle serve /memory/1 {rest}")).unwrap();
-    }
-    for rest in [
-        "--peers /memory/2 --join /memory/3",
-        "--join /memory/2 --standby",
-        "--standby --peers /memory/2",
-        "--discover --peers /memory/2",
-        "--discover --join /memory/2",
-        "--standby --discover",
-    ] {
-        let error = parse(&format!("coracle serve /memory/1 {rest}")).unwrap_err();
-        assert!(error.kind() == ErrorKind::ArgumentConflict && error.exit_code() == 2, "{error}");
-    }
-    for (rest, required) in [("--learner", "--join"), ("--bootstrap-expect 3", "--discover")] {
-        let error = parse(&format!("coracle serve /memory/1 {rest}")).unwrap_err();
-        assert!(error.exit_code() == 2 && error.to_string().contains(required), "{error}");
-    }
 }
 
 #[test]
@@ -212,7 +125,7 @@ fn join_has_a_longer_default_timeout() {
 
 fn put(args: &[&str]) -> Result<(String, String, Duration), clap::Error> {
     let args: Vec<_> = ["coracle", "put"].iter().chain(args).map(Into::into).collect();
-    let cli = Cli::from_matches(&values::parse(&args)?)?;
+    let cli = Cli::read(&args, &|_| None)?;
     let timeout = cli.cluster.timeout();
     match cli.command {
         Command::Put(args) => Ok((args.key, args.value, timeout)),
@@ -276,7 +189,7 @@ fn invalid_put_arguments_are_rejected() {
 fn key_that_looks_like_help_does_not_show_the_help() {
     let parsed = |line: &str| {
         let args: Vec<_> = line.split_whitespace().map(Into::into).collect();
-        values::parse(&args).and_then(|matches| Cli::from_matches(&matches))
+        Cli::read(&args, &|_| None)
     };
     for command in ["get", "del", "incr"] {
         parsed(&format!("coracle {command} -- --help")).unwrap();

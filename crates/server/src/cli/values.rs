@@ -4,14 +4,10 @@
 //! Options between KEY and VALUE are still options if a VALUE follows them: `put k --timeout 3s v`.
 //! After `KEY --`, the next argument is the VALUE: `put k -- --timeout=3s`.
 
-use std::{
-    env,
-    ffi::{OsStr, OsString},
-};
+use std::ffi::{OsStr, OsString};
 
-use clap::{Arg, ArgMatches, Command, CommandFactory, Error, error::ErrorKind};
-
-use super::{Cli, groups::group_commands};
+use clap::{ArgMatches, Command, Error, error::ErrorKind};
+use coracle_app::internal::positional;
 
 /// Commands whose arguments are keys and values.
 const KEY_COMMANDS: [&str; 6] = ["put", "get", "del", "incr", "ttl", "watch"];
@@ -20,16 +16,12 @@ const KEY_COMMANDS: [&str; 6] = ["put", "get", "del", "incr", "ttl", "watch"];
 ///
 /// # Errors
 /// Returns an error if the command line is invalid, or asks for help next to a key or a value.
-pub(super) fn parse(args: &[OsString]) -> Result<ArgMatches, Error> {
-    let mut command = ignore_empty_variables(Cli::command());
-    // Adds the global options to the subcommands.
-    command.build();
-    let command = group_commands(command);
+pub(super) fn parse(command: &Command, args: &[OsString]) -> Result<ArgMatches, Error> {
     let parsed = command.clone().try_get_matches_from(args).map_err(|error| match error.kind() {
         ErrorKind::InvalidUtf8 => not_utf8(command.clone()),
         _ => error,
     });
-    let Some(name_at) = positional(&command, args, 1) else { return parsed };
+    let Some(name_at) = positional(command, args, 1) else { return parsed };
     let Some(name) = KEY_COMMANDS.into_iter().find(|name| args[name_at] == **name) else { return parsed };
     let Some(subcommand) = command.find_subcommand(name) else { return parsed };
     let parsed = parsed.map_err(|error| match error.kind() {
@@ -39,39 +31,6 @@ pub(super) fn parse(args: &[OsString]) -> Result<ArgMatches, Error> {
     let key_at = positional(subcommand, args, name_at + 1).filter(|_| name == "put");
     let Some(literal) = key_at.and_then(|key_at| with_literal_value(args, key_at)) else { return parsed };
     parsed.or_else(|error| command.clone().try_get_matches_from(literal).map_err(|_| error))
-}
-
-/// Treats empty environment variables as unset. Environment files often contain them.
-fn ignore_empty_variables(command: Command) -> Command {
-    let ignore = |arg: Arg| {
-        let is_empty = arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
-        if is_empty { arg.env(None::<&'static str>) } else { arg }
-    };
-    command.mut_args(ignore).mut_subcommands(ignore_empty_variables)
-}
-
-/// Returns the subcommand's index in `args`.
-pub(super) fn command_at(args: &[OsString]) -> Option<usize> {
-    positional(&Cli::command(), args, 1)
-}
-
-/// Returns the first positional argument's index, starting at `at`. Returns `None` if `--` comes before it.
-fn positional(command: &Command, args: &[OsString], mut at: usize) -> Option<usize> {
-    loop {
-        let arg = args.get(at)?.as_encoded_bytes();
-        match arg {
-            b"--" => return None,
-            b"-" => return Some(at),
-            [b'-', ..] => at += if takes_value(command, &args[at]) { 2 } else { 1 },
-            _ => return Some(at),
-        }
-    }
-}
-
-fn takes_value(command: &Command, option: &OsStr) -> bool {
-    let name = option.to_str().and_then(|option| option.strip_prefix("--"));
-    let mut known = command.get_arguments();
-    known.any(|arg| arg.get_long().is_some() && arg.get_long() == name && arg.get_action().takes_values())
 }
 
 /// Returns the command line with `-- KEY VALUE` at its end, if VALUE looks like an option.

@@ -73,7 +73,7 @@ pub(crate) async fn run(database: &ClusterArgs, command: PresenceCommand) -> Out
     match command {
         PresenceCommand::Watch { cluster } => watch(database, &cluster).await,
         PresenceCommand::List { cluster } => {
-            let observer = Observer::start(&store(database, &cluster)?, options(&cluster)).await?;
+            let observer = Observer::start(&store(database, &cluster)?, options(&cluster)).await.map_err(failure)?;
             observer.nodes().into_iter().try_for_each(|node| print(database, &Event::Up(node)))
         }
         PresenceCommand::Beat { id, cluster, exit_with_stdin, allow_weaker_durability } => {
@@ -87,7 +87,7 @@ pub(crate) async fn run(database: &ClusterArgs, command: PresenceCommand) -> Out
 
 fn store(database: &ClusterArgs, cluster: &PresenceCluster) -> Outcome<Store> {
     match &cluster.redis {
-        Some(url) => Ok(Store::redis(url)?),
+        Some(url) => Store::redis(url).map_err(failure),
         None => Ok(Store::level(&connect::level(database)?)),
     }
 }
@@ -102,7 +102,7 @@ fn options(cluster: &PresenceCluster) -> Options {
 }
 
 async fn watch(database: &ClusterArgs, cluster: &PresenceCluster) -> Outcome {
-    let observer = Observer::start(&store(database, cluster)?, options(cluster)).await?;
+    let observer = Observer::start(&store(database, cluster)?, options(cluster)).await.map_err(failure)?;
     let mut events = observer.events();
     for node in observer.nodes() {
         print(database, &Event::Up(node))?;
@@ -110,13 +110,13 @@ async fn watch(database: &ClusterArgs, cluster: &PresenceCluster) -> Outcome {
     while let Some(event) = events.next().await {
         print(database, &event)?;
     }
-    Err(Error::Closed.into())
+    Err(failure(Error::Closed))
 }
 
 async fn beat(database: &ClusterArgs, store: &Store, options: Options, exit_with_stdin: bool) -> Outcome {
     let mut shutdown = ShutdownRequest::watch(exit_with_stdin)?;
     let presence = tokio::select! {
-        joined = Presence::join(store, options) => joined?,
+        joined = Presence::join(store, options) => joined.map_err(failure)?,
         _ = shutdown.wait() => return Ok(()),
     };
     let mut events = presence.events();
@@ -124,15 +124,15 @@ async fn beat(database: &ClusterArgs, store: &Store, options: Options, exit_with
     loop {
         let event = tokio::select! {
             event = events.next() => event,
-            _ = shutdown.wait() => return Ok(presence.leave().await?),
+            _ = shutdown.wait() => return presence.leave().await.map_err(failure),
         };
         match event {
             Some(event @ (Event::DeclaredDead(_) | Event::Unavailable(_) | Event::Available)) => {
                 print(database, &event)?;
             }
-            Some(Event::Replaced(node)) => return Err(Error::Duplicate(node.id).into()),
+            Some(Event::Replaced(node)) => return Err(failure(Error::Duplicate(node.id))),
             Some(_) => {}
-            None => return Err(Error::Closed.into()),
+            None => return Err(failure(Error::Closed)),
         }
     }
 }
@@ -172,16 +172,14 @@ fn as_json(event: &Event) -> Json {
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        let code = match &error {
-            Error::InvalidOptions(_) => Code::Usage,
-            Error::Duplicate(_) | Error::Refused(_) => Code::Refused,
-            Error::Unavailable(_) | Error::Closed => Code::Unavailable,
-            _ => Code::Internal,
-        };
-        Failure::new(code, error.to_string())
-    }
+fn failure(error: Error) -> Failure {
+    let code = match &error {
+        Error::InvalidOptions(_) => Code::Usage,
+        Error::Duplicate(_) | Error::Refused(_) => Code::Refused,
+        Error::Unavailable(_) | Error::Closed => Code::Unavailable,
+        _ => Code::Internal,
+    };
+    Failure::new(code, error.to_string())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{env, fs, os::unix::process::CommandExt, path::PathBuf, process::Command};
 
-use super::ServeArgs;
+use coracle_app::internal::ServeArgs;
 
 /// A node with at most this much client memory has no room for the allocator's defaults.
 const TIGHT_BYTES: u64 = 512 << 20;

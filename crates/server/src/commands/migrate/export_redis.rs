@@ -11,7 +11,7 @@ use super::{
     connection::{Connection, error_text, number, words},
     deadlines::{Deadlines, field_deadlines, for_each, unix_millis},
     fingerprints::{Copied, Fingerprint},
-    loader::{LIMITS, Loader, Sink},
+    loader::{LIMITS, Loader, Sink, rdb_failure, read_into},
     remote::{self, RemoteArgs},
     report::{self, Report},
     target::Target,
@@ -148,10 +148,11 @@ fn find_change(
 fn libraries(source: &mut Connection) -> Outcome<Result<Vec<Bytes>, String>> {
     let mut libraries = Vec::new();
     match source.ask(&request!["FUNCTION", "DUMP"])? {
-        Value::BulkString(payload) => rdb::read_functions(&payload, LIMITS, |code| -> Outcome {
+        Value::BulkString(payload) => rdb::read_functions(&payload, LIMITS, |code| {
             libraries.push(code);
             Ok(())
-        })?,
+        })
+        .map_err(rdb_failure)?,
         reply => match error_text(&reply).unwrap_or_default() {
             error if error.contains("scripting is disabled") => {}
             error => return Ok(Err(error)),
@@ -195,8 +196,11 @@ fn read_keys(
     source.pipeline(&dumps, |at, reply| {
         match reply {
             Value::BulkString(payload) => {
-                let open = || rdb::Payload::open(&payload, LIMITS);
-                visit(&small[at], open()?.kind(), &mut |sink| open()?.read(sink))?;
+                let open = || rdb::Payload::open(&payload, LIMITS).map_err(rdb_failure);
+                visit(&small[at], open()?.kind(), &mut |sink| {
+                    let payload = open()?;
+                    read_into(sink, |sink| payload.read(sink))
+                })?;
             }
             Value::Nil => {}
             // The estimate was too low.

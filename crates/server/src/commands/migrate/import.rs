@@ -13,7 +13,7 @@ use coracle_rdb::{self as rdb, Key, Part, Reader};
 use super::{
     deadlines::Deadlines,
     follow::{find_write, follow},
-    loader::{LIMITS, Loader, temporary_file_failure},
+    loader::{LIMITS, Loader, rdb_failure, read_into, temporary_file_failure},
     remote::{self, RemoteArgs},
     replica::{Replica, master_info},
     report::{self, Report, key_name},
@@ -167,11 +167,11 @@ fn load_file(loader: &mut Loader, path: &Path, may_be_shard: bool) -> Outcome {
 
 fn open<R: Read>(input: R) -> Outcome<Reader<R>> {
     Reader::open(input, LIMITS).map_err(|error| match error {
-        rdb::Error::NotRdb => Failure::from(error).hint(
+        rdb::Error::NotRdb => rdb_failure(error).hint(
             "An RDB file starts with REDIS or VALKEY. Unpack a compressed file first. \
              For an append-only file, start Redis on it and import from the server.",
         ),
-        error => error.into(),
+        error => rdb_failure(error),
     })
 }
 
@@ -185,7 +185,7 @@ fn check(
     let mut reader = open(input)?;
     let mut keys = 0;
     loop {
-        let part = reader.part()?;
+        let part = reader.part().map_err(rdb_failure)?;
         if reader.is_aof_base() {
             return Err(Failure::new(Code::Usage, "this is the base of an append-only file, without the later writes")
                 .hint("Import from the running server, or run BGSAVE there and import its dump.rdb."));
@@ -201,7 +201,7 @@ fn check(
 
 fn require_end(input: impl Read) -> Outcome {
     let mut rest = Vec::new();
-    input.take(END_MARK_BYTES as u64 + 1).read_to_end(&mut rest).map_err(rdb::Error::Io)?;
+    input.take(END_MARK_BYTES as u64 + 1).read_to_end(&mut rest).map_err(|error| rdb_failure(rdb::Error::Io(error)))?;
     if rest.is_empty() || rest.len() == END_MARK_BYTES && rest.iter().all(u8::is_ascii_alphanumeric) {
         return Ok(());
     }
@@ -214,13 +214,13 @@ fn require_end(input: impl Read) -> Outcome {
 /// `share` tells how much of the work is done after a number of keys.
 fn load(loader: &mut Loader, input: impl Read, share: impl Fn(u64) -> Option<(u64, u64)>) -> Outcome<u64> {
     let mut reader = open(input)?;
-    while let Some(part) = reader.part()? {
+    while let Some(part) = reader.part().map_err(rdb_failure)? {
         loader.target.report.keys("copying", loader.keys, share(loader.keys))?;
         match part {
-            Part::Key(key, kind) => loader.key(&key, kind, |sink| reader.value(sink))?,
+            Part::Key(key, kind) => loader.key(&key, kind, |sink| read_into(sink, |sink| reader.value(sink)))?,
             Part::Function(source) => loader.library(source)?,
             Part::AnnotatedKey(key, kind) => {
-                loader.key(&key, kind, |sink| reader.value(sink))?;
+                loader.key(&key, kind, |sink| read_into(sink, |sink| reader.value(sink)))?;
                 loader
                     .target
                     .report

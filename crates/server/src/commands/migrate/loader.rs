@@ -34,11 +34,26 @@ const ENTRIES_IN_MEMORY_BYTES: usize = 8 << 20;
 /// Receives a value's items.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Item) -> Outcome;
 
-impl From<rdb::Error> for Failure {
-    fn from(error: rdb::Error) -> Failure {
-        let code = if matches!(error, rdb::Error::Io(_)) { Code::Io } else { Code::Damaged };
-        Failure::new(code, format!("cannot read the RDB data: {error}"))
+pub(super) fn rdb_failure(error: rdb::Error) -> Failure {
+    let code = if matches!(error, rdb::Error::Io(_)) { Code::Io } else { Code::Damaged };
+    Failure::new(code, format!("cannot read the RDB data: {error}"))
+}
+
+/// A failure of the RDB reader or of its sink.
+pub(super) struct ReadFailure(Failure);
+
+impl From<rdb::Error> for ReadFailure {
+    fn from(error: rdb::Error) -> ReadFailure {
+        ReadFailure(rdb_failure(error))
     }
+}
+
+/// Passes the items that `read` decodes to `sink`.
+pub(super) fn read_into<T>(
+    sink: Sink<'_>,
+    read: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), ReadFailure>) -> Result<T, ReadFailure>,
+) -> Outcome<T> {
+    read(&mut |item| sink(item).map_err(ReadFailure)).map_err(|ReadFailure(failure)| failure)
 }
 
 pub(super) fn temporary_file_failure(error: io::Error) -> Failure {
@@ -132,8 +147,8 @@ impl Loader {
 
     /// Copies a key from its `DUMP` payload.
     pub(super) fn payload(&mut self, key: &Key, payload: &[u8]) -> Outcome {
-        let payload = rdb::Payload::open(payload, LIMITS)?;
-        self.key(key, payload.kind(), |sink| payload.read(sink).map(|()| None))
+        let payload = rdb::Payload::open(payload, LIMITS).map_err(rdb_failure)?;
+        self.key(key, payload.kind(), |sink| read_into(sink, |sink| payload.read(sink)).map(|()| None))
     }
 
     pub(super) fn library(&mut self, source: Bytes) -> Outcome {

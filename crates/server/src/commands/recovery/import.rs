@@ -13,13 +13,13 @@ use coracle::{
     client::Credentials,
     level::{LeaseId, Revision, Value, history::Record, machine::BackupWriter, store::Limits},
 };
+use coracle_app::internal::recovery::{RestoreArgs, RevisionArgs, restore};
 use coracle_etcd::{
     internal::{Code as StatusCode, Status},
     pb,
 };
 use tempfile::NamedTempFile;
 
-use super::{RestoreArgs, RevisionArgs, restore};
 use crate::{
     commands::{
         migrate::{self, Etcd, ImportRedisArgs},
@@ -95,8 +95,7 @@ pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
     let mut etcd = open(args, &addresses)?;
     let Copied { file, skipped, revision, keys_by_lease } = copy(&mut etcd, &limits).await?;
     let backup = file.path().display().to_string();
-    let start = RevisionArgs::default();
-    restore(args, RestoreArgs { backup, storage, cluster, start, ..RestoreArgs::default() }).await?;
+    restore(args, RestoreArgs { backup, storage, cluster, ..RestoreArgs::default() }, RevisionArgs::default()).await?;
     migrate::require_unchanged(find_change(&mut etcd, revision, keys_by_lease).await.map_err(failed))?;
     out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
     if skipped == 0 {

@@ -18,13 +18,13 @@ use coracle::{
     },
     storage::StorageError,
 };
+use coracle_app::internal::recovery::{LossArgs, PointArgs, Source, blocking};
 use coracle_redis::copy::{Row, SCRIPTS, with_prefix, without_reserved};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde_json::{Value as Json, json};
 use tempfile::NamedTempFile;
 use tokio::{runtime::Handle, sync::mpsc};
 
-use super::{LossArgs, archive::PointArgs, blocking, source::Source};
 use crate::{
     commands::records::{
         CollectionWriter, Record, Spool, Written, log_time, require_none_skipped, warn_of_forged_head,

@@ -1,169 +1,96 @@
-//! Commands for backups, and for the data of stopped nodes.
+//! The parts of `coracle restore`, `recover` and `import` that only the key-value store has.
 
-mod archive;
-mod backup;
-mod doctor;
 mod import;
-mod interrupted;
 mod load;
-mod read_only;
-mod recover;
-mod restore;
-pub(crate) mod salvage;
-mod source;
 
-use std::{
-    path::Path,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use clap::{ArgGroup, Args};
+use coracle_app::internal::recovery::{self, RecoverArgs, RestoreArgs, RevisionArgs};
 
-use clap::Args;
-use coracle::{
-    BuildError, RecoveryError, StoppedNode,
-    level::{Revision, machine::BackupSummary},
-    storage::StorageError,
-};
-use serde_json::{Value as Json, json};
-use tokio::task;
-
-pub(crate) use self::{
-    archive::{ArchiveCommand, archive},
-    backup::{BackupArgs, backup},
-    doctor::{DoctorArgs, doctor},
-    import::{ImportArgs, import},
-    interrupted::explain_interruption,
-    recover::{RecoverArgs, recover},
-    restore::{RestoreArgs, restore},
-};
+pub(crate) use self::import::{ImportArgs, import};
+use self::load::Selection;
 use crate::common::{
-    exit::{Code, Failure, Outcome, start_code},
-    out,
-    quote::{holder, quote},
-    text::count,
+    connect::ClusterArgs,
+    exit::{Code, Failure, Outcome},
 };
 
-/// A result, as JSON and as text.
-type Summary = (Json, String);
+const RESTORE_HELP: &str = "\
+BACKUP is a file written by `coracle backup`, - for standard input, or a stopped node's data directory (or a copy of it).
+If that directory is damaged and writes would be missing, the command fails with exit code 65, unless you add --accept-data-loss.
+With --until, BACKUP is an archive from `coracle serve --archive`. Replaying it needs room for the data in TMPDIR.
 
-/// Starting revision of a restored or recovered cluster.
-#[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct RevisionArgs {
-    /// Starting revision of the new cluster; should be higher than any that clients have seen. Default: the data's
-    /// revision plus 10^9, or the Unix time in microseconds if that is larger
-    #[arg(long, value_name = "N")]
-    revision: Option<u64>,
+By default, the command creates the data directory for the first node of a new cluster. Start that node, then add the others.
+The new cluster has its own ID, so it rejects the old cluster's nodes and clients.
+Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
+
+With --prefix, the keys are loaded into a running cluster instead. Redis collections are copied whole, leased keys get a TTL instead, and users are not restored.
+--only does the same for the keys that start with a prefix. As in `coracle clear`, that selects Redis database 0; for database 1, write '!redis!d1:PREFIX'.
+Both keep existing keys unless you add --overwrite, and neither deletes keys.
+
+If the command is interrupted, run it again.
+
+Examples:
+  coracle restore monday.backup
+  coracle restore monday.backup --storage file:/var/lib/coracle/coracle-data
+  coracle restore monday.backup --prefix monday/
+  coracle restore s3://backups/shop --archive-key archive.key --until 2027-01-02T09:30:00Z --only orders/";
+
+#[derive(Debug, Args)]
+#[command(after_help = RESTORE_HELP, group = ArgGroup::new("keys").args(["prefix", "only"]).multiple(true))]
+pub(crate) struct RestoreKeysArgs {
+    #[command(flatten)]
+    restore: RestoreArgs,
+    #[command(flatten)]
+    start: RevisionArgs,
+    /// Load the keys into a running cluster, under this prefix
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
+    prefix: Option<String>,
+    /// Load only the keys with this prefix into a running cluster
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
+    only: Option<String>,
+    /// With --prefix or --only: replace existing keys of the same name
+    #[arg(long, requires = "keys")]
+    overwrite: bool,
 }
 
-impl RevisionArgs {
-    fn requested(self) -> Option<Revision> {
-        self.revision.map(Revision)
+pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreKeysArgs) -> Outcome {
+    let RestoreKeysArgs { restore, start, prefix, only, overwrite } = args;
+    // An empty string often comes from an unset shell variable.
+    if only.as_deref() == Some("") {
+        return Err(Failure::new(Code::Usage, "refusing to restore with an empty --only")
+            .hint("To load every key under its own name, use --prefix ''."));
     }
-
-    /// Warns if the default revision did not come from the clock, which may then be wrong.
-    fn warn_if_repeatable(self, start: Revision) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        if self.revision.is_none() && u128::from(start.0) > now.as_micros() {
-            out::message(format_args!(
-                "warning: revision {start} is ahead of this machine's clock. That is normal soon after another restore; otherwise check the clock, because a second restore could reuse revisions"
-            ));
-        }
+    if prefix.is_none() && only.is_none() {
+        return recovery::restore(cluster, restore, start).await;
     }
+    let selection = Selection::new(prefix.unwrap_or_default(), only.as_deref(), overwrite);
+    let RestoreArgs { backup, point, loss, .. } = restore;
+    point.with_scratch(async |point| load::load(cluster, backup, selection, point, loss).await).await
 }
 
-/// Consent to use a stopped node's data although it lacks writes.
-#[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct LossArgs {
-    /// Use a stopped node's data even if it is damaged and acknowledged writes will be missing
-    #[arg(long)]
-    accept_data_loss: bool,
+const RECOVER_HELP: &str = "\
+A cluster that has lost a majority of its voters cannot accept writes. If the lost nodes can be restarted with their data, do that instead: nothing is lost.
+
+Otherwise, stop one surviving node and run this command on its machine, with the other survivors in --endpoints.
+The command shows where each survivor's log ends, explains what may be lost, and asks for confirmation.
+If the node's own data is damaged and writes would be missing, --yes also requires --accept-data-loss.
+The node then becomes the only member of a new cluster. Its old data is kept in DIRECTORY.old, or in DIRECTORY/recovery.old if DIRECTORY is a mount point.
+A Redis namespace is recovered in place.
+Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
+If the command is interrupted, run it again.
+
+Examples:
+  coracle recover
+  coracle recover /var/lib/coracle/coracle-data --endpoints 10.0.0.2:9590 --yes";
+
+#[derive(Debug, Args)]
+#[command(after_help = RECOVER_HELP)]
+pub(crate) struct RecoverKeysArgs {
+    #[command(flatten)]
+    recover: RecoverArgs,
+    #[command(flatten)]
+    start: RevisionArgs,
 }
 
-impl LossArgs {
-    /// Fails if the node's data lacks writes, or only warns if the operator has accepted that.
-    fn check(self, node: StoppedNode) -> Outcome<StoppedNode> {
-        let Err(loss) = node.check_log() else { return Ok(node) };
-        if !self.accept_data_loss {
-            return Err(Failure::new(Code::Damaged, loss.to_string()).hint(
-                "Use another node's data or a backup if you can; `coracle doctor` shows how to repair this node. To continue without those writes, add --accept-data-loss.",
-            ));
-        }
-        out::message(format_args!("warning: {loss}"));
-        Ok(node.accept_data_loss())
-    }
-}
-
-/// Runs blocking work on another thread.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Outcome<T> + Send + 'static) -> Outcome<T> {
-    let done = task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Failure::new(Code::Internal, error.to_string())))
-}
-
-fn warn_of_other_groups(node: &StoppedNode) {
-    if node.has_other_groups() {
-        out::message(format_args!(
-            "warning: this directory holds several groups, and only group 1 is read; use Node::backup and coracle::Recovery in the application for the others"
-        ));
-    }
-}
-
-fn describe(backup: &BackupSummary) -> String {
-    let keys = count(backup.client_keys, "key", "keys");
-    let leases = count(backup.leases.len() as u64, "lease", "leases");
-    let users = count(backup.users, "user", "users");
-    format!("{keys}, {leases} and {users} at revision {}", backup.revision)
-}
-
-/// Returns a further line of advice for adding nodes, if the restored cluster has users.
-fn join_with_users(backup: &BackupSummary) -> &'static str {
-    match backup.users {
-        0 => "",
-        _ => {
-            "\nThe cluster has users, so --join needs peer TLS. Without it, start them with --standby instead, and run `coracle join ADDRESS` as an admin for each."
-        }
-    }
-}
-
-/// Returns the contents of [`describe`] as JSON. Its `keys` have always included internal rows.
-fn as_json(backup: &BackupSummary) -> Json {
-    json!({
-        "keys": backup.keys,
-        "leases": backup.leases.len(),
-        "users": backup.users,
-        "revision": backup.revision.0,
-        "format": backup.format,
-    })
-}
-
-impl From<RecoveryError> for Failure {
-    fn from(error: RecoveryError) -> Failure {
-        let text = error.to_string();
-        match error {
-            RecoveryError::Store(BuildError::Storage(StorageError::Locked { place })) => {
-                let failure = Failure::new(Code::Configuration, text);
-                match holder(Path::new(&place)) {
-                    Some(process) => failure.steps("Stop that process first:", [format!("kill {process}")]),
-                    None => failure.hint("Stop that process first."),
-                }
-            }
-            RecoveryError::Store(error) => Failure::new(start_code(&error), text),
-            RecoveryError::NotEmpty { .. } => Failure::new(Code::Configuration, text)
-                .hint("Choose a new directory, such as --storage file:./restored. To load the keys into a running cluster instead, use --prefix."),
-            RecoveryError::Incomplete { .. } => Failure::new(Code::Damaged, text).hint(
-                "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
-            ),
-            RecoveryError::DamagedLog { .. } | RecoveryError::LostWrites { .. } => Failure::new(Code::Damaged, text),
-            RecoveryError::NotReplaced { storage, .. } => {
-                let storage = quote(&storage);
-                Failure::new(Code::Io, text)
-                    .hint(format!("The new cluster's data is complete. Start the node with --storage {storage}."))
-            }
-            RecoveryError::RevisionTooLow { .. } => {
-                Failure::new(Code::Usage, text).hint("Omit --revision, or pass one higher than any that clients have seen.")
-            }
-            RecoveryError::RevisionTooHigh { .. } => {
-                Failure::new(Code::Usage, text).hint("Check this machine's clock, or pass a lower --revision.")
-            }
-            _ => Failure::new(Code::Configuration, text),
-        }
-    }
+pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverKeysArgs) -> Outcome {
+    recovery::recover(cluster, args.recover, args.start).await
 }

@@ -1,0 +1,28 @@
+#![doc = include_str!("../README.md")]
+
+// Imports only point down, in the order `cli`, `serve`, `commands`, `common`.
+#[cfg(unix)]
+mod cli;
+#[cfg(unix)]
+mod commands;
+#[cfg(unix)]
+mod common;
+#[cfg(unix)]
+mod serve;
+
+/// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.
+#[cfg(unix)]
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        cli::{Cli, Commands, Operator, positional},
+        commands::{output, progress, recovery, verify},
+        serve::{Extension, args::ServeArgs, check::plaintext, next_steps::with_option},
+    };
+
+    /// Building blocks for commands.
+    pub mod common {
+        pub use crate::common::{connect, exit, input, out, parse, runtime, secrets, shutdown, stderr, text};
+        pub use coracle_service::internal::node_state;
+    }
+}
