@@ -1,14 +1,24 @@
 #![doc = include_str!("../README.md")]
 
-// Imports only point down, in the order `cli`, `serve`, `commands`, `common`.
+// Imports only point down, in the order `app`, `cli`, `serve`, `commands`, `common`, `machine`.
+mod app;
 #[cfg(unix)]
 mod cli;
 #[cfg(unix)]
 mod commands;
 #[cfg(unix)]
 mod common;
+#[cfg_attr(not(unix), allow(dead_code, reason = "only Unix runs a node"))]
+mod machine;
 #[cfg(unix)]
 mod serve;
+
+pub use coracle_service::TypedAccess;
+
+pub use self::{
+    app::{App, AppMachine},
+    machine::BoxError,
+};
 
 /// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.
 #[cfg(unix)]
@@ -26,3 +36,7 @@ pub mod internal {
         pub use coracle_service::internal::node_state;
     }
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/app.md")]
+struct AppGuide;

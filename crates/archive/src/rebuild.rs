@@ -171,8 +171,12 @@ impl Rebuild<'_> {
 
 /// Creates a temporary key-value store, so that a replay needs little memory.
 fn scratch_in(parent: &Path) -> Result<(Option<TempDir>, Box<dyn StateMachine>), RecoveryError> {
-    let failed = |error| StorageError::io(format!("create a directory in {}", parent.display()), error);
-    let directory = TempDir::with_prefix_in("coracle-replay-", parent).map_err(failed)?;
+    let directory = temporary_directory(parent)?;
     let machine = temporary_key_values(directory.path())?;
     Ok((Some(directory), machine))
+}
+
+pub(crate) fn temporary_directory(parent: &Path) -> Result<TempDir, RecoveryError> {
+    let failed = |error| StorageError::io(format!("create a directory in {}", parent.display()), error);
+    Ok(TempDir::with_prefix_in("coracle-replay-", parent).map_err(failed)?)
 }

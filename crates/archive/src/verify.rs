@@ -1,15 +1,19 @@
-//! Checks every object in an archive, and replays the key-value data.
+//! Checks every object in an archive, and replays its data.
 
 use std::{ops::RangeInclusive, path::Path};
 
-use coracle::{core::Index, storage::MachineKind};
+use coracle::{
+    RecoveryError,
+    core::Index,
+    storage::{MachineKind, StateMachine, StorageError},
+};
 
 use crate::{
     Archive, ArchiveError, Timeline, TimelineId, Until,
     catalog::History,
     name::Name,
     object::damaged,
-    rebuild::{Destination, Observer, Rebuild},
+    rebuild::{Destination, Observer, Rebuild, temporary_directory},
     timelines::{are_related, id_of},
 };
 
@@ -19,7 +23,7 @@ use crate::{
 pub struct Verified {
     /// The timeline.
     pub timeline: Timeline,
-    /// Whether all its entries were applied too. For a custom state machine, that takes [`Archive::replay`].
+    /// Whether all its entries were applied too. For a custom state machine, that takes [`Archive::check_with`].
     pub is_replayed: bool,
 }
 
@@ -29,13 +33,17 @@ pub struct Verified {
 pub struct Findings {
     /// The timeline.
     pub timeline: Timeline,
-    /// Whether all its entries were applied, which is tried only for the key-value store, and only without damage.
+    /// Whether all its entries were applied, which is tried only without damage. A custom state machine needs
+    /// [`Archive::check_with`].
     pub is_replayed: bool,
     /// The indexes after its first snapshot that cannot be restored. A long outage leaves a gap without any damage.
     pub gaps: Vec<RangeInclusive<Index>>,
     /// All missing and unreadable objects, a failed replay, and [`ArchiveError::Unreachable`] if the end is in a gap.
     pub errors: Vec<ArchiveError>,
 }
+
+/// Creates an empty state machine whose files are in a directory.
+type NewMachine<'a> = &'a dyn Fn(&Path) -> Result<Box<dyn StateMachine>, StorageError>;
 
 impl Archive {
     /// Like [`Archive::check`] for all timelines, but fails if that finds an error.
@@ -55,6 +63,31 @@ impl Archive {
     /// # Errors
     /// Fails if the store cannot be read, if the keys are wrong, or if there is no such timeline.
     pub fn check(&self, timeline: Option<TimelineId>, scratch: &Path) -> Result<Vec<Findings>, ArchiveError> {
+        self.check_all(timeline, scratch, None)
+    }
+
+    /// Like [`Archive::check`], but also replays a custom state machine. This blocks, so call it outside the async
+    /// runtime.
+    ///
+    /// `machine` creates it as for starting a new node, and receives an empty temporary directory for any files.
+    ///
+    /// # Errors
+    /// See [`Archive::check`].
+    pub fn check_with(
+        &self,
+        timeline: Option<TimelineId>,
+        scratch: &Path,
+        machine: impl Fn(&Path) -> Result<Box<dyn StateMachine>, StorageError>,
+    ) -> Result<Vec<Findings>, ArchiveError> {
+        self.check_all(timeline, scratch, Some(&machine))
+    }
+
+    fn check_all(
+        &self,
+        timeline: Option<TimelineId>,
+        scratch: &Path,
+        machine: Option<NewMachine<'_>>,
+    ) -> Result<Vec<Findings>, ArchiveError> {
         let all = self.open()?;
         let chosen = Vec::from_iter(all.iter().filter(|history| timeline.is_none_or(|id| id == id_of(history, &all))));
         if chosen.is_empty() {
@@ -63,7 +96,7 @@ impl Archive {
         let check = |history: &History| {
             let mut errors = missing_entries(history, &all);
             errors.extend(self.unreadable_objects(history)?);
-            let replayed = if errors.is_empty() { self.replay_ranges(history, scratch) } else { Ok(false) };
+            let replayed = if errors.is_empty() { self.replay_ranges(history, scratch, machine) } else { Ok(false) };
             let is_replayed = keep_error(replayed, &mut errors)?.unwrap_or(false);
             if history.range_with(history.end()).is_none() {
                 errors.push(self.unreachable(Until::Latest, &[history], &all));
@@ -91,16 +124,27 @@ impl Archive {
         Ok(errors)
     }
 
-    /// Returns whether the history belongs to the key-value store, and has a range to replay.
-    fn replay_ranges(&self, history: &History, scratch: &Path) -> Result<bool, ArchiveError> {
+    /// Returns whether the history has a range, and a state machine to replay it.
+    fn replay_ranges(
+        &self,
+        history: &History,
+        scratch: &Path,
+        machine: Option<NewMachine<'_>>,
+    ) -> Result<bool, ArchiveError> {
         let mut is_replayed = false;
         for range in history.ranges() {
             let Some(base) = history.bases_in(range.clone()).next() else { continue };
-            if self.read_head(base)?.machine.kind != MachineKind::KeyValue {
-                return Ok(false);
-            }
+            let directory;
+            let destination = match (self.read_head(base)?.machine.kind, machine) {
+                (MachineKind::KeyValue, _) => Destination::Scratch(scratch),
+                (_, Some(machine)) => {
+                    directory = temporary_directory(scratch)?;
+                    Destination::Machine(machine(directory.path()).map_err(RecoveryError::from)?)
+                }
+                (_, None) => return Ok(false),
+            };
             let rebuild = Rebuild { archive: self, history, index: *range.end(), observer: &Observer::default() };
-            rebuild.apply_after(base, rebuild.install(base, Destination::Scratch(scratch))?)?;
+            rebuild.apply_after(base, rebuild.install(base, destination)?)?;
             is_replayed = true;
         }
         Ok(is_replayed)

@@ -21,6 +21,7 @@ mod source;
 mod store_messages;
 mod stores;
 mod typed;
+mod untyped;
 
 /// Fuzz target.
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +92,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "tcp_greeting", body: coracle_transport_tcp::fuzzing::greeting, seeds: peers::greeting_seeds },
     Target { name: "tcp_stream", body: coracle_transport_tcp::fuzzing::stream, seeds: peers::stream_seeds },
     Target { name: "typed_machine", body: typed::typed, seeds: typed::seeds },
+    Target { name: "typed_transcoder", body: untyped::transcode, seeds: untyped::seeds },
 ];
 
 /// Returns the target with the given name.

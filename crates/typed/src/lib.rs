@@ -46,7 +46,10 @@ pub mod internal {
 
     pub use crate::{
         calls::repeat_with_permits,
-        codec::{CHECKED_FORMAT, Encoding, reencode},
+        codec::{
+            CHECKED_FORMAT, Encoding, reencode,
+            transcode::{PathStep, Untyped, split_state},
+        },
         compare::{Difference, Dump, StateCopy},
         connection::{
             WAITING_QUERY_BYTES_MAX, decode_answer, encode_command, encode_query, encode_waiting_query, watch_with,

@@ -4,6 +4,7 @@ mod coverage;
 mod cycles;
 mod examples;
 mod files;
+mod footprint;
 mod hidden;
 mod layers;
 pub(crate) mod links;
@@ -36,6 +37,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     files::check(&mut findings)?;
     hidden::check(&mut findings)?;
     layers::check(&mut findings)?;
+    footprint::check(&mut findings)?;
     packages::check(&mut findings)?;
     coverage::check(&mut findings)?;
     cycles::check(&mut findings)?;

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 
 use super::sources::options_in_files;
 use crate::{
-    common::{connect::ClusterArgs, exit::Outcome, out},
+    common::{connect::ClusterArgs, exit::Outcome, out, program},
     serve::written::key,
 };
 
@@ -27,7 +27,7 @@ pub(crate) fn run(cluster: &ClusterArgs, definition: &Command) -> Outcome {
 
 /// Renders a config file with these options.
 fn file(options: &[Arg]) -> String {
-    let mut text = HEAD.to_owned();
+    let mut text = program::rename_help(HEAD);
     for option in options {
         let help = option.get_help().map(ToString::to_string).unwrap_or_default();
         text.push_str(&format!("\n# {}\n", help.replace(". ", ".\n# ")));

@@ -3,8 +3,9 @@
 use clap::Command;
 
 /// Each heading with its commands.
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Run a node", &["serve", "config", "certs"]),
+    ("State machine", &["call", "state", "log"]),
     ("Keys", &["put", "get", "del", "incr", "ttl", "scan", "count", "clear", "watch", "txn", "history"]),
     ("Coordination", &["lease", "lock", "elect", "presence"]),
     ("Monitoring", &["status", "health", "top", "members", "log-level"]),
@@ -27,6 +28,9 @@ pub(super) fn group_commands(command: Command) -> Command {
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, commands) in GROUPS.into_iter().map(|(heading, names)| (heading, named(names))).chain([(REST, rest)])
     {
+        if commands.is_empty() {
+            continue;
+        }
         template += &format!("{header}{heading}:{header:#}\n");
         for command in commands {
             let name = command.get_name();
@@ -36,7 +40,8 @@ pub(super) fn group_commands(command: Command) -> Command {
         template.push('\n');
     }
     // Hiding the commands drops clap's own list, but would also drop them from the usage line.
-    let command = command.mut_subcommands(|it| it.hide(true)).override_usage("coracle [OPTIONS] <COMMAND>");
+    let usage = format!("{} [OPTIONS] <COMMAND>", command.get_name());
+    let command = command.mut_subcommands(|it| it.hide(true)).override_usage(usage);
     command.help_template(template + "{all-args}{after-help}")
 }
 

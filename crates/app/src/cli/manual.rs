@@ -11,7 +11,7 @@ use crate::{
     common::{
         connect::ClusterArgs,
         exit::{Failure, Outcome},
-        out,
+        out, program,
     },
 };
 
@@ -22,7 +22,7 @@ Examples:
   coracle completions fish > ~/.config/fish/completions/coracle.fish";
 
 #[derive(Debug, Args)]
-#[command(after_help = COMPLETIONS_HELP)]
+#[command(after_help = COMPLETIONS_HELP.replace("coracle", program::name()))]
 pub(crate) struct CompletionsArgs {
     /// Shell to generate completions for
     #[arg(value_enum)]
@@ -39,7 +39,7 @@ pub(crate) struct ManArgs {
 /// `coracle completions`: prints a script for a shell.
 pub(crate) fn completions(cluster: &ClusterArgs, args: &CompletionsArgs, mut definition: Command) -> Outcome {
     let mut script = Vec::new();
-    generate(args.shell, &mut definition, "coracle", &mut script);
+    generate(args.shell, &mut definition, program::name(), &mut script);
     if cluster.json {
         let script = String::from_utf8_lossy(&script);
         return out::line(json!({ "shell": args.shell.to_string(), "script": script }));
@@ -61,7 +61,7 @@ fn list_pages(args: &ManArgs) -> io::Result<Vec<String>> {
     let mut pages = Vec::new();
     for entry in fs::read_dir(&args.directory)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.starts_with("coracle") && name.ends_with(".1") {
+        if name.starts_with(program::name()) && name.ends_with(".1") {
             pages.push(name);
         }
     }

@@ -2,8 +2,10 @@
 //!
 //! Each command defines its options next to its code.
 
+pub(crate) mod application;
 mod config;
 mod groups;
+mod help;
 mod manual;
 mod operator;
 mod sources;
@@ -25,7 +27,7 @@ use crate::{
     common::{
         connect::{ClusterArgs, ENDPOINTS_VARIABLE},
         exit::{Failure, Outcome},
-        runtime, stderr,
+        program, runtime, stderr,
     },
     serve::{self, Extension, args::ServeArgs},
 };
@@ -44,7 +46,7 @@ pub trait Commands: Subcommand {
 
 /// A parsed command line.
 #[derive(Debug, Parser)]
-#[command(name = "coracle")]
+#[command(name = program::name())]
 pub struct Cli<C: Commands> {
     /// The client options.
     #[command(flatten)]
@@ -57,13 +59,13 @@ pub struct Cli<C: Commands> {
 impl<C: Commands> Cli<C> {
     /// Returns all commands and options, with their help.
     pub fn definition() -> Command {
-        C::describe(Self::command())
+        help::rename(C::describe(Self::command()))
     }
 
     /// Parses this process's command line. `serve` also takes options from the environment and a config file.
     pub fn from_env() -> Result<Self, Error> {
         let args: Vec<_> = env::args_os().collect();
-        Self::read(&args, &|name| env::var_os(name))
+        Self::read(&args, &|name| env::var_os(name)).map_err(help::rename_error)
     }
 
     /// Parses `args`, which include the program's name.

@@ -215,7 +215,7 @@ mod tests {
         let variable =
             |name: &str| variables.iter().find(|(it, _)| *it == name).map(|(_, value)| OsString::from(value));
         match Cli::read(&args, &variable)?.command {
-            Command::Serve(args) => Ok(*args),
+            Command::Serve(args) => Ok(args.node),
             other => panic!("{other:?}"),
         }
     }

@@ -1,4 +1,4 @@
-//! Tests for the command-line parser, and a program for other modules' tests.
+//! Tests for the command-line parser.
 
 use coracle::client::Credentials;
 
@@ -7,30 +7,19 @@ use crate::commands::user::User;
 
 pub(crate) type Cli = super::Cli<Command>;
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    Serve(Box<ServeArgs>),
-    Recover(crate::commands::recovery::RecoverArgs),
-    #[command(flatten)]
-    Operator(Operator),
-}
-
-impl Commands for Command {
-    fn describe(command: clap::Command) -> clap::Command {
-        command
-    }
-
-    fn serve_args(&mut self) -> Option<&mut ServeArgs> {
-        if let Command::Serve(args) = self { Some(args) } else { None }
-    }
-
-    fn matches(command: &clap::Command, args: &[OsString]) -> Result<ArgMatches, Error> {
-        command.clone().try_get_matches_from(args)
-    }
-}
+pub(crate) type Command = application::AppCommand<()>;
 
 fn parse(line: &str) -> Result<Cli, Error> {
     Cli::try_parse_from(line.split_whitespace())
+}
+
+#[test]
+fn application_has_a_valid_definition_without_options_for_keys() {
+    Cli::definition().debug_assert();
+    for line in ["put k v", "serve /memory/1 --etcd", "restore b --prefix p", "recover --revision 9", "verify --repair"]
+    {
+        assert_eq!(parse(&format!("coracle {line}")).unwrap_err().exit_code(), 2, "{line}");
+    }
 }
 
 #[test]
@@ -83,7 +72,7 @@ fn roles_have_a_right_and_a_prefix() {
 fn files_for_tls_are_those_of_the_node_or_of_the_client() {
     let cli = parse("coracle serve /memory/1 --tls-ca a --tls-cert b --tls-key c --api-tls").unwrap();
     let Command::Serve(args) = cli.command else { panic!("{:?}", cli.command) };
-    assert!(args.tls.api_tls && args.tls.tls_key == Some("c".into()));
+    assert!(args.node.tls.api_tls && args.node.tls.tls_key == Some("c".into()));
     assert_eq!(parse("coracle serve /memory/1 --tls-ca a").unwrap_err().exit_code(), 2);
     for line in ["coracle --tls-ca /nonexistent/ca status", "coracle members --tls-ca /nonexistent/ca"] {
         let failure = parse(line).unwrap().cluster.tls.load().unwrap_err();

@@ -1,7 +1,9 @@
 //! Operator commands. Each module holds the options and the code for one command, or a few related commands.
 
+pub(crate) mod call;
 #[cfg(feature = "tls")]
 pub(crate) mod certs;
+pub(crate) mod dump;
 pub(crate) mod health;
 pub(crate) mod members;
 pub mod output;

@@ -27,7 +27,7 @@ use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::{self, id, problem, role},
-    out,
+    out, program,
     rates::{RateMeter, Rates},
     shutdown::ShutdownRequest,
     text,
@@ -109,7 +109,7 @@ impl Screen {
     fn draw(&mut self, text: &str) -> io::Result<()> {
         queue!(self.0, MoveTo(0, 0))?;
         // Overwriting line by line, instead of clearing first, avoids flicker.
-        for (row, line) in text::printable(text).split('\n').enumerate() {
+        for (row, line) in text::printable(program::rename(text)).split('\n').enumerate() {
             let separator = if row == 0 { "" } else { "\r\n" };
             queue!(self.0, Print(separator), Print(line), Clear(ClearType::UntilNewLine))?;
         }

@@ -20,7 +20,7 @@ use self::token_file::{TokenFile, check_held_by, check_vacant};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    input, out, text,
+    input, out, program, text,
 };
 
 const TOKEN_PREFIX: &str = "coracle-";
@@ -86,7 +86,7 @@ pub(crate) enum User {
         /// User name
         name: String,
         /// A running node's data directory
-        #[arg(long, value_name = "DIRECTORY", default_value = "./coracle-data")]
+        #[arg(long, value_name = "DIRECTORY", default_value = program::default_directory())]
         dir: PathBuf,
         #[command(flatten)]
         credentials: NewCredentials,
@@ -172,7 +172,10 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: User) -> Outcome {
                     Code::Configuration,
                     format!("{} is not the directory of a node's data", dir.display()),
                 )
-                .hint("It is the one in --storage of `coracle serve`, or ./coracle-data there."),
+                .hint(format!(
+                    "It is the one in --storage of `coracle serve`, or {} there.",
+                    program::default_directory()
+                )),
                 _ => Failure::io(format_args!("could not write to {}", dir.display()), &error),
             })?;
             let identity = identity::read(&dir).map_err(RecoveryError::from)?;

@@ -160,7 +160,7 @@ const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Time that a command waits for its session to close: enough to send the request, and for a healthy cluster to reply.
 const CLOSE_WAIT_MIN: Duration = Duration::from_millis(100);
-const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Creates a cluster client, which connects on the first request.
 pub fn client(cluster: &ClusterArgs) -> Outcome<Client> {

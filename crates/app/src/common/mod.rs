@@ -6,6 +6,7 @@ pub mod exit;
 pub mod input;
 pub mod out;
 pub mod parse;
+pub(crate) mod program;
 pub(crate) mod quote;
 pub mod runtime;
 pub mod secrets;

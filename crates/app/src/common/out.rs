@@ -1,4 +1,5 @@
-//! Writes to standard output and standard error. Lines and messages are escaped for terminals.
+//! Writes to standard output and standard error. Lines and messages are escaped for terminals, and their hints
+//! name the running program.
 
 use std::{
     fmt::Display,
@@ -10,13 +11,14 @@ use serde_json::Value as Json;
 use super::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
+    program::rename,
     stderr::{self, Priority},
     text::printable,
 };
 
 /// Prints a line and flushes it.
 pub fn line(text: impl Display) -> Outcome {
-    bytes((printable(text) + "\n").as_bytes())
+    bytes((printable(rename(&text.to_string())) + "\n").as_bytes())
 }
 
 /// Prints a command's result as text, or as JSON if requested.
@@ -27,7 +29,7 @@ pub fn result(cluster: &ClusterArgs, json: Json, text: impl Display) -> Outcome 
 /// Prints a message to standard error, and drops it if the reader, such as `head`, has exited. `eprintln` would panic
 /// instead, and the command would not finish its work.
 pub fn message(text: impl Display) {
-    stderr::write(printable(text) + "\n", Priority::Essential);
+    stderr::write(printable(rename(&text.to_string())) + "\n", Priority::Essential);
 }
 
 /// Writes exactly these bytes and flushes them.

@@ -15,12 +15,10 @@ use crate::{
     common::{
         exit::EXIT_CODES,
         parse::{self, DurationRange},
+        program,
     },
     serve::{log::LogFormat, written::Written},
 };
-
-/// The data directory when --storage is not set.
-pub(super) const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
 const SERVE_EXAMPLES: &str = "\
 Examples:
@@ -214,7 +212,7 @@ pub struct ServeArgs {
 /// Files for TLS: all three, or none.
 #[cfg(feature = "tls")]
 #[derive(Debug, Args)]
-#[command(next_help_heading = "TLS (generate the files with `coracle certs`)")]
+#[command(next_help_heading = "TLS (generate the files with the `certs` command)")]
 pub(crate) struct TlsArgs {
     /// The cluster's CA certificate
     #[arg(long, env = "CORACLE_TLS_CA", hide_env_values = true, value_name = "FILE", requires_all = ["tls_cert", "tls_key"])]
@@ -244,13 +242,13 @@ impl ServeArgs {
 
     /// Returns where the node's data is stored.
     pub(super) fn place(&self) -> String {
-        self.storage.as_ref().map_or_else(|| DEFAULT_DIRECTORY.to_owned(), ToString::to_string)
+        self.storage.as_ref().map_or_else(|| program::default_directory().to_owned(), ToString::to_string)
     }
 
     /// Returns the node's data directory, if it has one.
     pub(super) fn directory(&self) -> Option<&Path> {
         match &self.storage {
-            None => Some(Path::new(DEFAULT_DIRECTORY)),
+            None => Some(Path::new(program::default_directory())),
             Some(StorageUrl::File { path, .. } | StorageUrl::Sled { path }) => Some(path),
             Some(_) => None,
         }
@@ -263,7 +261,7 @@ impl ServeArgs {
     pub(crate) fn from_line(line: &str) -> ServeArgs {
         let words: Vec<std::ffi::OsString> = line.split_whitespace().map(Into::into).collect();
         match Cli::read(&words, &|_| None) {
-            Ok(Cli { command: Command::Serve(args), .. }) => *args,
+            Ok(Cli { command: Command::Serve(args), .. }) => args.node,
             other => panic!("{line}: {other:?}"),
         }
     }

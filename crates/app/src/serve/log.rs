@@ -22,6 +22,7 @@ use tracing_subscriber::{
 };
 
 use crate::common::{
+    program,
     stderr::{self, Priority},
     text,
 };
@@ -123,6 +124,7 @@ impl<'a> MakeWriter<'a> for Output {
 impl Write for Line<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let line = String::from_utf8_lossy(bytes);
+        let line = program::rename(&line);
         let line = match &self.output.json_end {
             Some(end) => text::printable(line.replace("}\n", end)),
             None => line.into_owned(),

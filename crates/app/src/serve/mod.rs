@@ -13,19 +13,21 @@ mod tls;
 pub(crate) mod written;
 
 use std::{
+    future::pending,
     io::{self, IsTerminal},
     net::SocketAddr,
     thread,
 };
 
 use coracle::{
-    BootstrapControl, Builder, JoinRole, Node, NodeStatus,
+    BootstrapControl, Builder, JoinRole, Node, NodeStatus, StorageUrl,
     level::store::{Limits, SessionLimits},
     storage::Durability,
     transport::Route,
 };
 use coracle_discovery::Discovery;
 use coracle_service::{Port, Server, internal::name};
+use futures_util::future::LocalBoxFuture;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -35,7 +37,7 @@ use crate::common::{
     archive::ArchiveAccess,
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
-    out,
+    out, program,
     shutdown::ShutdownRequest,
     stderr,
 };
@@ -52,7 +54,11 @@ pub struct Extension {
     pub ports: Vec<(&'static str, SocketAddr)>,
     /// Configures those ports, and further services on the others.
     pub configure: Box<dyn FnOnce(coracle_service::Builder) -> coracle_service::Builder>,
+    /// The program's own work. Its failure shuts the node down.
+    pub task: Option<NodeTask>,
 }
+
+type NodeTask = Box<dyn FnOnce(Node) -> LocalBoxFuture<'static, Outcome>>;
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, extension: Extension, reload: Reload) -> Outcome {
     check::plaintext(&args, &extension.ports)?;
@@ -91,7 +97,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, extension: Exten
     report_ready(cluster, &node, api, &server)?;
     warn_of_durability(&args, &node.status());
     let readiness = tokio::spawn(manager.clone().report_ready(node.clone()));
-    let ended = wait_for_end(&node, &args, &mut shutdown, &mut server).await;
+    let ended = wait_for_end(&node, &args, &mut shutdown, &mut server, extension.task).await;
     readiness.abort();
     manager.report("STOPPING=1");
     server.drain().await;
@@ -213,9 +219,6 @@ async fn start(
     if let Some(name) = &args.cluster {
         builder = builder.cluster(name);
     }
-    if let Some(storage) = &args.storage {
-        builder = builder.storage_url(storage.clone());
-    }
     if let Some(format) = args.hold_format {
         builder = builder.hold_format(format);
     }
@@ -237,6 +240,7 @@ async fn start(
     }
     builder = args.addresses.iter().fold(builder, Builder::address);
     builder = check::binds(args)?.into_iter().fold(builder, Builder::bind);
+    builder = with_data(builder, args).await?;
     builder = with_bootstrap_mode(builder, args, discovery);
     if has_network_address(args) {
         control.require_consent();
@@ -248,6 +252,18 @@ async fn start(
         () = mistyped::warn(args, control) => {}
     }
     building.await
+}
+
+/// Adds the storage, and an application's state machine.
+async fn with_data(builder: Builder, args: &ServeArgs) -> Outcome<Builder> {
+    let failed = |error| failure::from_start_error(coracle::BuildError::Storage(error), args);
+    let storage = args.storage.clone().map_or_else(|| StorageUrl::of_directory(program::default_directory()), Ok);
+    let storage = storage.map_err(failed)?;
+    let builder = builder.storage_url(storage.clone());
+    let Some(machine) = program::machine() else { return Ok(builder) };
+    let opened = machine.open(program::machine_directory(&storage).map_err(failed)?).await;
+    let opened = opened.map_err(|text| Failure::new(Code::Io, text))?;
+    Ok(opened.add_to(builder).state_machine_name(machine.name).key_value_store(true))
 }
 
 fn with_bootstrap_mode(builder: Builder, args: &ServeArgs, discovery: Option<&Discovery>) -> Builder {
@@ -352,8 +368,20 @@ fn warn_of_durability(args: &ServeArgs, status: &NodeStatus) {
     }
 }
 
-/// Waits for a shutdown request, or until the node or its API stops on its own.
-async fn wait_for_end(node: &Node, args: &ServeArgs, shutdown: &mut ShutdownRequest, server: &mut Server) -> Outcome {
+/// Waits for a shutdown request, or until the node, its API or the task stops on its own. Drops the task.
+async fn wait_for_end(
+    node: &Node,
+    args: &ServeArgs,
+    shutdown: &mut ShutdownRequest,
+    server: &mut Server,
+    task: Option<NodeTask>,
+) -> Outcome {
+    let task = async {
+        if let Some(task) = task {
+            task(node.clone()).await?;
+        }
+        pending().await
+    };
     tokio::select! {
         source = shutdown.wait() => {
             tracing::info!(source, "shutting down");
@@ -361,5 +389,6 @@ async fn wait_for_end(node: &Node, args: &ServeArgs, shutdown: &mut ShutdownRequ
         }
         reason = node.stopped() => failure::from_stopped_node(&reason, args, node),
         error = server.failed() => Err(failed(error, args)),
+        outcome = task => outcome,
     }
 }

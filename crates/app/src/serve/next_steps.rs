@@ -13,11 +13,11 @@ use coracle::{
 };
 
 use crate::{
-    common::quote::{holder, quote, rename},
-    serve::{
-        args::{DEFAULT_DIRECTORY, ServeArgs},
-        written::WAYS,
+    common::{
+        program,
+        quote::{holder, quote, rename},
     },
+    serve::{args::ServeArgs, written::WAYS},
 };
 
 /// An explanation, and the commands.
@@ -141,7 +141,11 @@ fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
         ),
         _ => (
             format!("{} is not a writable directory. Choose another one:", args.place()),
-            vec![with_option(args, "storage", "file:~/coracle-data")],
+            vec![with_option(
+                args,
+                "storage",
+                &format!("file:~{}", program::default_directory().trim_start_matches('.')),
+            )],
         ),
     }
 }
@@ -152,7 +156,7 @@ fn new_directory(text: &str, args: &ServeArgs) -> Steps {
 
 /// Returns the URL of an unused directory next to the node's.
 fn other_storage(args: &ServeArgs) -> String {
-    let directory = args.directory().unwrap_or(Path::new(DEFAULT_DIRECTORY)).display().to_string();
+    let directory = args.directory().unwrap_or(Path::new(program::default_directory())).display().to_string();
     format!("file:{}-new", directory.trim_end_matches('/'))
 }
 
@@ -343,8 +347,11 @@ fn standby(args: &ServeArgs) -> Steps {
 }
 
 fn other_machine() -> Steps {
-    let text = "`coracle serve` only runs the key-value store. Check that the peer addresses are correct. For the available options, see:";
-    (text.to_owned(), vec!["coracle serve --help".to_owned()])
+    let machine = program::machine().map_or("the key-value store", |machine| machine.name);
+    let text = format!(
+        "`coracle serve` only runs {machine}. Check that the peer addresses are correct. For the available options, see:"
+    );
+    (text, vec!["coracle serve --help".to_owned()])
 }
 
 fn cluster_name(args: &ServeArgs, name: &str) -> Steps {

@@ -4,7 +4,7 @@
 use std::io::Read;
 
 use coracle_level::{Revision, machine::BackupSummary};
-use coracle_storage::files;
+use coracle_storage::{StateMachine, files};
 
 use super::{
     GROUP, RecoveryError, RestoredGroup, StoppedNode,
@@ -20,7 +20,23 @@ use crate::{StorageUrl, StoreOptions};
 /// # Errors
 /// See [`StoppedNode::open`].
 pub fn open_node(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
-    let opened = StoppedNode::open(url, &StoreOptions::default());
+    keep_owner(url, StoppedNode::open(url, &StoreOptions::default()))
+}
+
+/// Like [`open_node`], for a node with a typed state machine. Create `machine` exactly as for starting the node.
+///
+/// # Errors
+/// See [`StoppedNode::open`]. Also fails if `machine` cannot load the data, or its name is not `name`.
+pub fn open_typed_node(
+    url: &StorageUrl,
+    name: &str,
+    machine: Box<dyn StateMachine>,
+) -> Result<StoppedNode, RecoveryError> {
+    keep_owner(url, StoppedNode::open_typed(url, name, machine))
+}
+
+/// Gives the files that opening a directory has created to its owner.
+pub(super) fn keep_owner<T>(url: &StorageUrl, opened: T) -> T {
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url {
         // The directory may be missing, or its file system may have no owners.
         let _ = give_to_owner(path, path);
@@ -39,8 +55,12 @@ pub fn restore_node(
     backup: &mut dyn Read,
     revision: Option<Revision>,
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
-    let PendingRestore { url, existing, .. } = pending;
-    let accepted = if revision.is_some() { Accepted::KeyValue(revision) } else { Accepted::AnyMachine };
+    let PendingRestore { url, existing, machine, .. } = pending;
+    let accepted = match machine {
+        _ if revision.is_some() => Accepted::KeyValue(revision),
+        Some(machine) => Accepted::Machine(machine),
+        None => Accepted::AnyMachine,
+    };
     let fill = |target: &mut Target| {
         (target.identity.cluster_name, target.holds_state) = (cluster_name.to_owned(), true);
         restore_group(target, GROUP, backup, accepted)

@@ -3,6 +3,7 @@
 mod backup;
 mod destination;
 mod directory;
+mod dump;
 mod format;
 mod groups;
 mod new_cluster;
@@ -18,7 +19,7 @@ mod staged;
 mod stopped_node;
 mod swap;
 
-/// Support for the `coracle` binary.
+/// Support for the command line.
 pub(crate) mod internal {
     #[cfg(feature = "file-redb")]
     pub use coracle_storage_file::inspect::damaged_files;
@@ -26,11 +27,13 @@ pub(crate) mod internal {
     pub use super::{
         backup::StoredSnapshot,
         destination::{Destination, check_replaceable},
-        directory::{open_node, restore_node},
+        directory::{open_node, open_typed_node, restore_node},
+        dump::{LogPage, StoredData, read_log, read_state},
         format::{BackupContents, read_backup},
         pending::PendingRestore,
         rename::is_mount_point,
         staged::{SnapshotOrigin, StagedState},
+        stopped_node::store_beside,
         swap::DirectorySwap,
     };
     #[cfg(feature = "file-redb")]
@@ -122,6 +125,12 @@ pub enum RecoveryError {
         place: String,
         /// The state machine that owns the data.
         machine: coracle_storage::MachineId,
+    },
+    /// A stopped node's external state lacks the end of its log, and reading the node must not change that state.
+    #[error("the external state in {place} lacks the last log entries; start the node, and back it up while it runs")]
+    Unapplied {
+        /// Location of the data.
+        place: String,
     },
     /// The operation handles only a node with a single group.
     #[error("{place} holds groups other than group 1; use coracle::Recovery in the application that wrote it")]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle_storage::{
-    StorageError,
+    MachineId, MachineKind, StorageError,
     files::{self, identity},
 };
 
@@ -22,6 +22,8 @@ pub struct PendingRestore {
     pub(super) url: StorageUrl,
     /// The destination, or its closest ancestor that existed before the restore.
     pub(super) existing: PathBuf,
+    /// The only state machine whose backups are accepted, if there is one.
+    pub(super) machine: Option<MachineId>,
     /// The empty directory that this restore has created as its mark.
     mark: Option<PathBuf>,
 }
@@ -32,7 +34,7 @@ impl PendingRestore {
     /// # Errors
     /// Fails if the mark cannot be created.
     pub fn begin(url: &StorageUrl) -> Result<PendingRestore, StorageError> {
-        let mut pending = PendingRestore { url: url.clone(), existing: PathBuf::from("."), mark: None };
+        let mut pending = PendingRestore { url: url.clone(), existing: PathBuf::from("."), machine: None, mark: None };
         let (StorageUrl::File { path, .. } | StorageUrl::Sled { path }) = url else { return Ok(pending) };
         if let Some(existing) = path.ancestors().find(|path| path.exists()) {
             existing.clone_into(&mut pending.existing);
@@ -47,6 +49,11 @@ impl PendingRestore {
             pending.mark = Some(mark);
         }
         Ok(pending)
+    }
+
+    /// Makes the restore refuse any backup that the typed state machine with this name could not open.
+    pub fn require_typed(&mut self, name: &str) {
+        self.machine = Some(MachineId::new(MachineKind::Typed, Some(name.to_owned())));
     }
 }
 

@@ -227,6 +227,6 @@ fn load_state(target: &Target, group: GroupId, machine: &mut dyn StateMachine) -
     Ok(log.recover(group, 0)?)
 }
 
-fn memberships(log: &RecoveredLog) -> impl Iterator<Item = &Membership> {
+pub(super) fn memberships(log: &RecoveredLog) -> impl Iterator<Item = &Membership> {
     log.base.membership.iter().chain(log.memberships.iter().map(|(_, membership)| membership))
 }

@@ -96,7 +96,12 @@ pub(super) fn has_command(
     Ok(false)
 }
 
-fn read_entries(log: &dyn LogStore, group: GroupId, next: Index, end: Index) -> Result<Vec<EntryBatch>, StorageError> {
+pub(super) fn read_entries(
+    log: &dyn LogStore,
+    group: GroupId,
+    next: Index,
+    end: Index,
+) -> Result<Vec<EntryBatch>, StorageError> {
     match log.read(group, next, end, ENTRY_BYTES)? {
         LogRead::Entries(entries) => Ok(entries),
         LogRead::Compacted => Err(StorageError::Compacted { base: next }),

@@ -15,7 +15,7 @@ use coracle_level::{
     machine::{BackupSummary, LevelMachine, LevelOptions},
 };
 use coracle_node::{
-    has_tombstone,
+    Configuration, has_tombstone,
     internal::{is_restoring, set_restoring},
     machine_record,
 };
@@ -32,7 +32,7 @@ use super::{
     stopped_node::BackupReader,
 };
 use crate::{
-    StorageUrl, StoreOptions,
+    BuildError, StorageUrl, StoreOptions,
     archive::ArchiveRecord,
     combined::store_group,
     incomplete_restore::{check_not_recovering, incomplete_restore, with_suffix},
@@ -188,8 +188,10 @@ pub(super) fn new_target(store: Arc<dyn Store>, place: String) -> Result<Target,
 
 /// The backups that a restore accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Accepted {
+pub(super) enum Accepted<'a> {
     AnyMachine,
+    /// Only those that this state machine can open.
+    Machine(&'a MachineId),
     /// Only the key-value store's, which may start at a requested revision.
     KeyValue(Option<Revision>),
 }
@@ -199,7 +201,7 @@ pub(super) fn restore_group(
     target: &mut Target,
     group: GroupId,
     backup: &mut dyn Read,
-    accepted: Accepted,
+    accepted: Accepted<'_>,
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
     let store = target.store.clone();
     let log = target.store.log();
@@ -231,7 +233,7 @@ fn fill_group(
     group: GroupId,
     mut snapshot: FirstSnapshot,
     backup: &mut dyn Read,
-    accepted: Accepted,
+    accepted: Accepted<'_>,
 ) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
     let store = target.store.clone();
     let (mut decoder, header) = Decoder::open(BufReader::with_capacity(PIECE_BYTES, backup))?;
@@ -243,7 +245,11 @@ fn fill_group(
             return Err(RecoveryError::CustomMachine { place: "the backup".to_owned(), machine });
         }
         Accepted::KeyValue(requested) => requested,
-        Accepted::AnyMachine => None,
+        Accepted::Machine(expected) if !expected.may_open(&machine) => {
+            let expected = expected.clone();
+            return Err(BuildError::from(Configuration::StateMachine { group, found: machine, expected }).into());
+        }
+        Accepted::AnyMachine | Accepted::Machine(_) => None,
     };
     let (membership, data_index, start, summary) = if let Some(origin) = origin {
         let unknown = RecoveryError::Format { found: origin.format, supported: coracle_core::FORMAT_MAX };

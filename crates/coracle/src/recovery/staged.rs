@@ -115,22 +115,8 @@ impl StagedState {
         self.confirm_skips()?;
         self.flush()?;
         let snapshot = BackupReader::new(self.machine.snapshot()?);
-        let SnapshotOrigin { machine, cluster, index, term, format } = self.position.clone();
-        let mut encoder = Encoder::default();
-        if machine.kind == MachineKind::KeyValue {
-            let header = machine.name.is_some().then(|| encoder.header(&Header { machine, origin: None }));
-            return Ok(Box::new(header.unwrap_or_default().reader().chain(snapshot)));
-        }
-        let header = Header { machine, origin: Some(Origin { cluster, index, term, format }) };
-        let frame = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };
-        let framed = Framed { snapshot: Some(snapshot), encoder, frame };
-        Ok(match store {
-            Some(store) => {
-                store.flush()?;
-                Box::new(framed.chain(BackupReader::new(store.machine.snapshot()?)))
-            }
-            None => Box::new(framed),
-        })
+        let store = store.map(|store| store.flush().and_then(|()| Ok(BackupReader::new(store.machine.snapshot()?))));
+        Ok(encode_backup(self.position.clone(), snapshot, store.transpose()?))
     }
 
     /// This state will be the whole new cluster's, so it can confirm its own skips (C20).
@@ -157,6 +143,27 @@ pub fn temporary_key_values(directory: &std::path::Path) -> Result<Box<dyn State
     let options = RedbOptions::with_budget(crate::memory::embedded_budget() as usize);
     let kv = RedbEngine::open_temporary(&directory.join("state.redb"), options)?.kv(super::GROUP)?;
     Ok(Box::new(LevelMachine::open(kv, LevelOptions::default())?))
+}
+
+/// Turns a snapshot, and that of the key-value store beside it, into a backup.
+pub(super) fn encode_backup(
+    origin: SnapshotOrigin,
+    snapshot: BackupReader,
+    store: Option<BackupReader>,
+) -> Box<dyn Read + Send> {
+    let SnapshotOrigin { machine, cluster, index, term, format } = origin;
+    let mut encoder = Encoder::default();
+    if machine.kind == MachineKind::KeyValue {
+        let header = machine.name.is_some().then(|| encoder.header(&Header { machine, origin: None }));
+        return Box::new(header.unwrap_or_default().reader().chain(snapshot));
+    }
+    let header = Header { machine, origin: Some(Origin { cluster, index, term, format }) };
+    let frame = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };
+    let framed = Framed { snapshot: Some(snapshot), encoder, frame };
+    match store {
+        Some(store) => Box::new(framed.chain(store)),
+        None => Box::new(framed),
+    }
 }
 
 /// Reads a snapshot as a backup's frames.

@@ -6485,6 +6485,50 @@ pub struct SetArchiveRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetArchiveResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadStateRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadStateResponse {
+    /// The last index that the snapshot includes.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The next chunk.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLogRequest {
+    /// The first index to read.
+    #[prost(uint64, tag = "1")]
+    pub from_index: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadLogResponse {
+    /// The index at which this page starts. It is above `from_index` if that has been compacted.
+    #[prost(uint64, tag = "1")]
+    pub first_index: u64,
+    /// The entries that hold commands.
+    #[prost(message, repeated, tag = "2")]
+    pub entries: ::prost::alloc::vec::Vec<LoggedEntry>,
+    /// The indexes of the commands that had no effect, such as retries, in ascending order.
+    #[prost(uint64, repeated, tag = "3")]
+    pub ineffective: ::prost::alloc::vec::Vec<u64>,
+    /// The index at which the next page starts.
+    #[prost(uint64, tag = "4")]
+    pub next_index: u64,
+    /// An applied index that includes every command acknowledged before the call.
+    #[prost(uint64, tag = "5")]
+    pub end_index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoggedEntry {
+    /// The entry's index.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The entry's data.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+}
 /// Generated client implementations.
 pub mod maintenance_client {
     #![allow(
@@ -6681,6 +6725,58 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("coracle.v1.Maintenance", "SetArchive"));
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Takes a snapshot of a typed state machine, and streams it. Requires a leader.
+        /// The snapshot's format is internal, and may change with the cluster format.
+        pub async fn read_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadStateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ReadStateResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Maintenance/ReadState",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Maintenance", "ReadState"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the next applied entries in a typed state machine's log. Requires a leader.
+        /// The entries' format is internal, and may change with the cluster format.
+        pub async fn read_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadLogRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLogResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::Encoded;
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Maintenance/ReadLog",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Maintenance", "ReadLog"));
+            crate::unary::call(&mut self.inner, req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -6733,6 +6829,24 @@ pub mod maintenance_server {
             tonic::Response<super::SetArchiveResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the ReadState method.
+        type ReadStateStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ReadStateResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Takes a snapshot of a typed state machine, and streams it. Requires a leader.
+        /// The snapshot's format is internal, and may change with the cluster format.
+        async fn read_state(
+            &self,
+            request: tonic::Request<super::ReadStateRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ReadStateStream>, tonic::Status>;
+        /// Returns the next applied entries in a typed state machine's log. Requires a leader.
+        /// The entries' format is internal, and may change with the cluster format.
+        async fn read_log(
+            &self,
+            request: tonic::Request<super::ReadLogRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadLogResponse>, tonic::Status>;
     }
     /// Backups and troubleshooting. Requires the admin role once the cluster has users.
     ///
@@ -6979,6 +7093,97 @@ pub mod maintenance_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetArchiveSvc(inner);
+                        let codec = crate::unary::Encoded;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.Maintenance/ReadState" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadStateSvc<T: Maintenance>(pub Arc<T>);
+                    impl<
+                        T: Maintenance,
+                    > tonic::server::ServerStreamingService<super::ReadStateRequest>
+                    for ReadStateSvc<T> {
+                        type Response = super::ReadStateResponse;
+                        type ResponseStream = T::ReadStateStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadStateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::read_state(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadStateSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.Maintenance/ReadLog" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadLogSvc<T: Maintenance>(pub Arc<T>);
+                    impl<
+                        T: Maintenance,
+                    > tonic::server::UnaryService<super::ReadLogRequest>
+                    for ReadLogSvc<T> {
+                        type Response = super::ReadLogResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLogRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::read_log(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadLogSvc(inner);
                         let codec = crate::unary::Encoded;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

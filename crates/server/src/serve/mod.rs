@@ -74,7 +74,7 @@ impl ProtocolArgs {
         }
         let ports = [("--redis", self.redis), ("--redis-sentinel", self.redis_sentinel)];
         let ports = ports.into_iter().filter_map(|(option, address)| Some((option, address?))).collect();
-        Ok(Extension { ports, configure: Box::new(move |server| self.configure(server)) })
+        Ok(Extension { ports, configure: Box::new(move |server| self.configure(server)), task: None })
     }
 
     fn configure(&self, mut server: Builder) -> Builder {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use coracle::{
     client::{ClusterError, pb, status},
     core::{Index, NodeId, Term},
+    internal::LogPage,
     level::{Error, Revision, machine::Comparison},
     storage::SnapshotSource,
     transport::Address,
@@ -66,6 +67,10 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn custom_backup(&self) -> Result<Option<Box<dyn SnapshotSource>>, Error> {
         Ok(None)
     }
+    /// Returns a typed state machine's new snapshot, and its index.
+    async fn read_state(&self) -> Result<(Index, Box<dyn SnapshotSource>), Error>;
+    /// Returns a typed state machine's applied commands from an index on.
+    async fn read_log(&self, from: Index) -> Result<LogPage, Error>;
     /// Returns the last log entry's term and index.
     fn log_end(&self) -> (Term, Index);
     /// Replaces the process's log filter.

@@ -277,6 +277,14 @@ impl NodeControl for LocalNode {
         }
     }
 
+    async fn read_state(&self) -> Result<(Index, Box<dyn SnapshotSource>), Error> {
+        coracle::internal::read_state(&self.node).await
+    }
+
+    async fn read_log(&self, from: Index) -> Result<coracle::internal::LogPage, Error> {
+        coracle::internal::read_log(&self.node, from).await
+    }
+
     fn log_end(&self) -> (Term, Index) {
         self.node.log_end()
     }

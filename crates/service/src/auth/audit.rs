@@ -28,6 +28,7 @@ struct Limits {
     denials: LogLimit,
     self_service: LogLimit,
     backups: LogLimit,
+    dumps: LogLimit,
     admin: LogLimit,
 }
 
@@ -55,9 +56,9 @@ macro_rules! record {
 
 impl Audit {
     pub(super) fn new() -> Audit {
-        let [logins, denials, self_service, backups] = [(); 4].map(|()| LogLimit::new(EVENTS_MAX, INTERVAL));
+        let [logins, denials, self_service, backups, dumps] = [(); 5].map(|()| LogLimit::new(EVENTS_MAX, INTERVAL));
         let limits =
-            Limits { logins, denials, self_service, backups, admin: LogLimit::new(ADMIN_EVENTS_MAX, INTERVAL) };
+            Limits { logins, denials, self_service, backups, dumps, admin: LogLimit::new(ADMIN_EVENTS_MAX, INTERVAL) };
         Audit { limits: Arc::new(limits), client: None, port: None, user: None }
     }
 
@@ -87,6 +88,11 @@ impl Audit {
     /// Records a backup before any data is sent, so that a client cannot hide it by disconnecting early.
     pub(crate) fn backup_started(&self, stale: bool) {
         record!(info, self, self.limits.backups, stale, "backup started");
+    }
+
+    /// Records that an admin has read a typed state machine's `state` or `log`.
+    pub(crate) fn dumped(&self, what: &str, index: u64) {
+        record!(info, self, self.limits.dumps, index, "{what} read");
     }
 
     /// Starts recording an action that only admins can request.

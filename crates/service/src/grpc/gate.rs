@@ -277,6 +277,8 @@ mod tests {
             ("/coracle.v1.Cluster/Snapshot", Right::Node),
             ("/coracle.v1.Maintenance/LogEnd", Right::Node),
             ("/coracle.v1.Maintenance/Backup", Right::Backup),
+            ("/coracle.v1.Maintenance/ReadState", Right::Cluster),
+            ("/coracle.v1.Maintenance/ReadLog", Right::Cluster),
             ("/coracle.v1.Authentication/ChangePassword", Right::Password),
             ("/coracle.v1.Authentication/Disable", Right::Cluster),
             ("/coracle.v1.Space/Usage", Right::User),

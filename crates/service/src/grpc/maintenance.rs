@@ -1,14 +1,19 @@
 //! The cluster maintenance gRPC service. The gate has already authorized its clients.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use coracle::{
     client::pb::{self, maintenance_server::Maintenance, stale_backup_server::StaleBackup},
+    core::Index,
+    internal::LogPage,
     level::{Error, auth::UserRole},
     storage::SnapshotSource,
 };
-use futures_util::stream;
+use futures_util::{TryStreamExt, stream};
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
@@ -37,6 +42,15 @@ const PIECES_AHEAD: usize = 4;
 /// Timeout for a client that stops reading, after which the node can release the old values.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
+/// The contents of a stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Backup,
+    StaleBackup,
+    /// A typed state, for an admin to read.
+    State,
+}
+
 pub(super) struct MaintenanceService {
     access: AccessControl,
     node: Arc<dyn NodeControl>,
@@ -50,11 +64,11 @@ impl MaintenanceService {
         MaintenanceService { access, node, backups: Arc::new(Semaphore::new(BACKUPS_MAX)), stopping }
     }
 
-    async fn stream(
+    async fn stream<R>(
         &self,
-        request: Request<pb::BackupRequest>,
+        request: Request<R>,
         source: impl Future<Output = Result<Box<dyn SnapshotSource>, Error>>,
-        recorder: Option<Arc<dyn NodeControl>>,
+        contents: Contents,
     ) -> RpcResult<BoxStream<pb::BackupResponse>> {
         let caller = super::gate::caller(&request)?;
         let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
@@ -64,12 +78,14 @@ impl MaintenanceService {
         let source = source.await.map_err(to_status)?;
         // The snapshot may be newer than the gate's check. The role may have been revoked since, or a new node, which
         // admits everyone, may have received its state.
-        let checked = caller.check_role(&UserRole::Backup);
+        let checked = caller.check_role(if contents == Contents::State { &UserRole::Admin } else { &UserRole::Backup });
         if probes::BACKUP_ROLE_LOST.finds(checked.is_err()) {
             checked.map_err(to_status)?;
         }
-        let is_stale = recorder.is_none();
-        caller.audit().backup_started(is_stale);
+        if contents != Contents::State {
+            caller.audit().backup_started(contents == Contents::StaleBackup);
+        }
+        let recorder = (contents == Contents::Backup).then(|| Arc::clone(&self.node));
         let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
         tokio::task::spawn_blocking(move || read(source, &sender, permit));
         // The connection is busy until the stream ends.
@@ -85,7 +101,7 @@ impl StaleBackup for MaintenanceService {
     type BackupStream = BoxStream<pb::BackupResponse>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
-        self.stream(request, self.node.stale_backup(), None).await
+        self.stream(request, self.node.stale_backup(), Contents::StaleBackup).await
     }
 }
 
@@ -103,7 +119,39 @@ impl Maintenance for MaintenanceService {
                 None => self.access.backup().await,
             }
         };
-        self.stream(request, source, Some(Arc::clone(&self.node))).await
+        self.stream(request, source, Contents::Backup).await
+    }
+
+    type ReadStateStream = BoxStream<pb::ReadStateResponse>;
+
+    async fn read_state(&self, request: Request<pb::ReadStateRequest>) -> RpcResult<Self::ReadStateStream> {
+        let caller = super::gate::caller(&request)?;
+        let taken_at = OnceLock::new();
+        let source = async {
+            let (index, source) = self.node.read_state().await?;
+            taken_at.get_or_init(|| index.0);
+            Ok(source)
+        };
+        let pieces = self.stream(request, source, Contents::State).await?.into_inner();
+        let index = taken_at.into_inner().unwrap_or_default();
+        caller.audit().dumped("state", index);
+        Ok(Response::new(Box::pin(pieces.map_ok(move |piece| pb::ReadStateResponse { index, data: piece.data }))))
+    }
+
+    async fn read_log(&self, request: Request<pb::ReadLogRequest>) -> RpcResult<pb::ReadLogResponse> {
+        let caller = super::gate::caller(&request)?;
+        let from = Index(request.get_ref().from_index);
+        let LogPage { first, entries, ineffective, next, end } = self.node.read_log(from).await.map_err(to_status)?;
+        // The page may be newer than the gate's check.
+        caller.check_role(&UserRole::Admin).map_err(to_status)?;
+        caller.audit().dumped("log", first.0);
+        Ok(Response::new(pb::ReadLogResponse {
+            first_index: first.0,
+            entries: entries.into_iter().map(|(index, data)| pb::LoggedEntry { index: index.0, data }).collect(),
+            ineffective,
+            next_index: next.0,
+            end_index: end.0,
+        }))
     }
 
     async fn log_end(&self, _: Request<pb::LogEndRequest>) -> RpcResult<pb::LogEndResponse> {
@@ -125,7 +173,7 @@ impl Maintenance for MaintenanceService {
 
 /// A backup response stream.
 struct Backup {
-    /// The node that records the completion. A stale backup has none, so that it cannot silence the backup alert.
+    /// The node that records the completion. Only a current backup has one, since it silences the backup alert.
     recorder: Option<Arc<dyn NodeControl>>,
     pieces: mpsc::Receiver<Piece>,
     stopping: watch::Receiver<bool>,

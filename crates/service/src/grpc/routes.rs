@@ -140,7 +140,7 @@ pub(super) static ROUTES: [Route; 16] = [
     },
     Route {
         exceptions: &[("Backup", Right::Backup), ("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
-        streams: &["Backup"],
+        streams: &["Backup", "ReadState"],
         ..Route::new(
             maintenance_server::SERVICE_NAME,
             Right::Cluster,

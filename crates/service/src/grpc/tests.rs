@@ -149,6 +149,14 @@ impl NodeControl for FakeNode {
         Kv::backup(&MemoryKv::new()).await
     }
 
+    async fn read_state(&self) -> Result<(Index, Box<dyn coracle::storage::SnapshotSource>), Error> {
+        Err(Error::Unsupported("no typed state machine".to_owned()))
+    }
+
+    async fn read_log(&self, _: Index) -> Result<coracle::internal::LogPage, Error> {
+        Err(Error::Unsupported("no typed state machine".to_owned()))
+    }
+
     fn log_end(&self) -> (Term, Index) {
         (Term(2), Index(12))
     }

@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
-use coracle::core::ClusterId;
+use coracle::{RecoveryError, core::ClusterId};
 use coracle_archive::{
     Archive, ArchiveError, Directory, Findings, Keys, Point, Replay, Replayed, Timeline, TimelineId, Until,
 };
@@ -15,14 +15,14 @@ use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Summary, blocking};
+use super::{Summary, blocking, stopped::machine_in};
 use crate::{
     commands::progress,
     common::{
         archive::ArchiveAccess,
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
-        out, parse,
+        out, parse, program,
         shutdown::ShutdownRequest,
         text::count,
     },
@@ -135,7 +135,7 @@ impl PointArgs {
         with_scratch(async |scratch| work(PointArgs { scratch, ..self }).await).await
     }
 
-    /// Rebuilds a key-value cluster's state, and describes it as JSON. Returns `None` without `--until`.
+    /// Rebuilds a cluster's state, and describes it as JSON. Returns `None` without `--until`.
     pub(super) fn replay_cluster(&self, place: &str) -> Outcome<Option<(Replayed, Json)>> {
         self.replay(place, |_| Ok(Vec::new()))
     }
@@ -171,7 +171,12 @@ impl PointArgs {
                 bar.set_position(done);
             }
         });
-        let replayed = replay.key_values();
+        let replayed = match program::machine() {
+            Some(machine) => machine_in(machine, &self.scratch.join("state"))
+                .map_err(|error| RecoveryError::from(error).into())
+                .and_then(|machine| machine.replay(replay)),
+            None => replay.key_values(),
+        };
         bar.finish_and_clear();
         let replayed = replayed?;
         let timeline = replayed.timeline();
@@ -249,7 +254,17 @@ fn list(archive: &Archive) -> Outcome<Summary> {
 }
 
 async fn verify(cluster: &ClusterArgs, args: ArchiveArgs, timeline: Option<TimelineId>) -> Outcome {
-    let check = |scratch: PathBuf| blocking(move || Ok(args.access.open(&args.archive)?.check(timeline, &scratch)?));
+    let check = |scratch: PathBuf| {
+        blocking(move || {
+            let archive = args.access.open(&args.archive)?;
+            Ok(match program::machine() {
+                Some(machine) => {
+                    archive.check_with(timeline, &scratch, |directory| Ok(machine_in(machine, directory)?))
+                }
+                None => archive.check(timeline, &scratch),
+            }?)
+        })
+    };
     let findings = with_scratch(check).await?;
     let (json, texts): (Vec<Json>, Vec<String>) = findings.iter().map(summarize).unzip();
     out::result(cluster, json!({ "timelines": json }), texts.join("\n"))?;

@@ -26,7 +26,7 @@ use crate::{
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
-        out,
+        out, program,
     },
 };
 
@@ -121,6 +121,9 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
             .await?
         }
         None => copy(cluster, file.as_deref(), stale).await.map_err(|failure| match failure.code {
+            Code::Unavailable if program::machine().is_some() => {
+                failure.note("Without a quorum, stop a node and back it up with --from DIRECTORY.")
+            }
             Code::Unavailable if !stale => failure.note(
                 "Without a quorum, add --stale to back up a running node, or --from DIRECTORY for a stopped one.",
             ),

@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use bytesize::ByteSize;
 use clap::{Args, builder::FalseyValueParser};
 use coracle::{
-    RecoveryError, StoppedNode, StorageUrl,
+    BuildError, RecoveryError, StoppedNode, StorageUrl,
     core::{GroupId, NodeRecord},
-    internal::{check_lasting, damaged_files, open_node},
+    internal::{check_lasting, damaged_files, store_beside},
     level::machine::BackupSummary,
     storage::{StorageError, files::identity},
     transport::Address,
 };
 use serde_json::{Value as Json, json};
 
-use super::{as_json, describe, read_only::openable, salvage, source::read, warn_of_other_groups};
+use super::{as_json, describe, read_only::openable, salvage, source::read, stopped::open_node, warn_of_other_groups};
 use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
-    out,
+    out, program,
     quote::{quote, rename},
     text::count,
 };
@@ -35,7 +35,7 @@ Examples:
 #[command(after_help = DOCTOR_HELP)]
 pub(crate) struct DoctorArgs {
     /// The node's data directory, or its storage URL
-    #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
+    #[arg(value_name = "DIRECTORY", default_value = program::default_directory())]
     pub(crate) directory: PathBuf,
     /// Accept storage that can lose acknowledged writes, like the option of `coracle serve`
     #[arg(long, env = "CORACLE_ALLOW_WEAKER_DURABILITY", value_parser = FalseyValueParser::new())]
@@ -64,6 +64,11 @@ struct Problem {
 }
 
 pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
+    // An application's state machine may block on its futures.
+    tokio::task::block_in_place(|| check(cluster, args))
+}
+
+fn check(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let given = &args.directory;
     let text = given.to_str().filter(|text| text.contains(':') && !given.exists());
     match text.map(str::parse::<StorageUrl>) {
@@ -88,9 +93,8 @@ fn check_server(cluster: &ClusterArgs, args: &DoctorArgs, url: &StorageUrl) -> O
     let node = open_node(url)?;
     warn_of_other_groups(&node);
     let mut node = node.accept_data_loss();
-    let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())));
-    let problems = problems(&Known { node: &node, url, path: None }, data.as_ref().err())?;
-    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), None, &problems, Code::Damaged)
+    let (data, problems) = examine(&mut node, GROUP, url, None)?;
+    report(cluster, &node, data, None, &problems, Code::Damaged)
 }
 
 fn check_directory(cluster: &ClusterArgs, args: &DoctorArgs, path: &Path) -> Outcome {
@@ -108,15 +112,14 @@ fn check_directory(cluster: &ClusterArgs, args: &DoctorArgs, path: &Path) -> Out
     warn_of_other_groups(&node);
     // A damaged log is reported below, along with the data that precedes the damage.
     let mut node = node.accept_data_loss();
-    let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())));
+    let (data, mut problems) = examine(&mut node, GROUP, &url, Some(path))?;
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     // A volume snapshot may report no free space.
     let free = free.filter(|_| openable.url == url);
-    let known = Known { node: &node, url: &url, path: Some(path) };
-    let mut problems = problems(&known, data.as_ref().err())?;
+    let known = Known { node: &node, group: GROUP, url: &url, path: Some(path) };
     for error in files.map_err(RecoveryError::from)? {
         if !matches!(&error, StorageError::Damaged { place, .. } if problems.iter().any(|it| it.text.contains(place))) {
-            let commands = vec!["coracle backup coracle.backup".to_owned()];
+            let commands = vec![program::backup_command()];
             problems.push(Problem { text: error.to_string(), step: REDUNDANT, commands });
         }
     }
@@ -142,7 +145,30 @@ fn check_directory(cluster: &ClusterArgs, args: &DoctorArgs, path: &Path) -> Out
             commands: vec![known.start(" --allow-weaker-durability")],
         });
     }
-    report(cluster, &node, data.ok().and_then(|contents| contents.key_values), free, &problems, code)
+    report(cluster, &node, data, free, &problems, code)
+}
+
+/// Reads all data. Returns a summary of the keys, and the problems in an application's state machine and in the keys.
+fn examine(
+    node: &mut StoppedNode,
+    group: GroupId,
+    url: &StorageUrl,
+    path: Option<&Path>,
+) -> Outcome<(Option<BackupSummary>, Vec<Problem>)> {
+    let store = store_beside(node).map(|store| examine(store, GroupId(group.0 + 1), url, path)).transpose()?;
+    let data = match node.backup().and_then(|backup| read(backup, None, |_| Ok(()))) {
+        // Only a start may apply the log to an external state.
+        Err(RecoveryError::Unapplied { .. }) => Ok(None),
+        data => data.map(|contents| contents.key_values),
+    };
+    let mut found = problems(&Known { node, group, url, path }, data.as_ref().err())?;
+    let Some((keys, in_store)) = store else { return Ok((data.ok().flatten(), found)) };
+    for problem in in_store {
+        if found.iter().all(|other| other.text != problem.text) {
+            found.push(Problem { text: format!("in the key-value store: {}", problem.text), ..problem });
+        }
+    }
+    Ok((keys, found))
 }
 
 fn report(
@@ -176,6 +202,7 @@ fn with_steps(failure: Failure, path: &Path) -> Failure {
 /// Facts from which the commands are built.
 struct Known<'a> {
     node: &'a StoppedNode,
+    group: GroupId,
     url: &'a StorageUrl,
     /// `None` on a storage server.
     path: Option<&'a Path>,
@@ -230,34 +257,36 @@ impl Known<'_> {
     }
 }
 
+fn unreadable_data(known: &Known<'_>, error: &RecoveryError) -> Problem {
+    let text = match error {
+        RecoveryError::Store(BuildError::Storage(
+            StorageError::Application(_) | StorageError::Suspended(_) | StorageError::SnapshotRefused(_),
+        )) => {
+            let step = "Keep the data, and start the node with a release that fixes this. To see the commands:";
+            let commands = vec![format!("coracle log --storage {}", known.place())];
+            return Problem { text: format!("the state machine cannot replay its log: {error}"), step, commands };
+        }
+        RecoveryError::InvalidBackup { reason } => format!("the data is damaged: {reason}"),
+        error => format!("the data is damaged: {error}"),
+    };
+    if !known.others().is_empty() {
+        let step = "Replace this node, adding its usual options to the last command:";
+        return Problem { text, step, commands: known.replace() };
+    }
+    let step = match program::machine() {
+        Some(_) => "No other node has a copy. Create a new cluster from a backup:",
+        None => "No other node has a copy. Save the intact keys, and create a new cluster from them or from a backup:",
+    };
+    let salvage = known.path.and_then(salvage::command);
+    Problem { text, step, commands: salvage.into_iter().chain(["coracle restore --help".to_owned()]).collect() }
+}
+
 fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Outcome<Vec<Problem>> {
     let log = known.node.log();
     let is_alone = known.others().is_empty();
     let place = known.place();
     let mut problems = Vec::new();
-    if let Some(error) = unreadable {
-        let text = match error {
-            RecoveryError::InvalidBackup { reason } => format!("the data is damaged: {reason}"),
-            error => format!("the data is damaged: {error}"),
-        };
-        problems.push(if is_alone {
-            let step =
-                "No other node has a copy. Save the intact keys, and create a new cluster from them or from a backup:";
-            Problem {
-                text,
-                step,
-                commands: known
-                    .path
-                    .map(salvage::command)
-                    .into_iter()
-                    .chain(["coracle restore --help".to_owned()])
-                    .collect(),
-            }
-        } else {
-            let step = "Replace this node, adding its usual options to the last command:";
-            Problem { text, step, commands: known.replace() }
-        });
-    }
+    problems.extend(unreadable.map(|error| unreadable_data(known, error)));
     if let Some(lost) = known.node.lost_writes() {
         let text = lost.to_string();
         problems.push(if is_alone {
@@ -271,7 +300,7 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Outcome<Ve
         let step = "Start the node, and it will rebuild this data from its snapshot and log:";
         problems.push(Problem { text: damaged.to_owned(), step, commands: vec![known.start("")] });
     }
-    let recorded = known.node.identity().clusters.get(&GROUP);
+    let recorded = known.node.identity().clusters.get(&known.group);
     if let (Some(recorded), Some(membership)) = (recorded, known.node.membership())
         && *recorded != membership.cluster
     {
@@ -300,7 +329,7 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Outcome<Ve
     for damaged in known.node.damaged_snapshots() {
         let text = damaged.clone();
         let step = "The node does not need this snapshot, but the disk may be failing. Back up the cluster:";
-        problems.push(Problem { text, step, commands: vec!["coracle backup coracle.backup".to_owned()] });
+        problems.push(Problem { text, step, commands: vec![program::backup_command()] });
     }
     if let Some(reason) = known.node.withdrawal()? {
         problems.push(Problem {

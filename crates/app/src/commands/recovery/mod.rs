@@ -4,11 +4,12 @@ mod archive;
 mod backup;
 mod doctor;
 mod interrupted;
-mod read_only;
+pub(super) mod read_only;
 mod recover;
 mod restore;
 pub(crate) mod salvage;
-mod source;
+pub(super) mod source;
+mod stopped;
 
 use std::{
     path::Path,
@@ -38,10 +39,13 @@ pub(crate) use self::{
 };
 use crate::common::{
     exit::{Code, Failure, Outcome, start_code},
-    out,
+    out, program,
     quote::{holder, quote},
     text::count,
 };
+
+/// Advice for adding nodes to an application's new cluster.
+const JOIN_IF_USERS: &str = "If the cluster has users, --join needs peer TLS. Without it, use --standby, and run `coracle join ADDRESS` as an admin.";
 
 /// A result, as JSON and as text.
 type Summary = (Json, String);
@@ -147,11 +151,16 @@ impl From<RecoveryError> for Failure {
                 }
             }
             RecoveryError::Store(error) => Failure::new(start_code(&error), text),
-            RecoveryError::NotEmpty { .. } => Failure::new(Code::Configuration, text)
-                .hint("Choose a new directory, such as --storage file:./restored. To load the keys into a running cluster instead, use --prefix."),
+            RecoveryError::NotEmpty { .. } => {
+                let keys = " To load the keys into a running cluster instead, use --prefix.";
+                let keys = if program::machine().is_some() { "" } else { keys };
+                Failure::new(Code::Configuration, text).hint(format!("Choose a new directory, such as --storage file:./restored.{keys}"))
+            }
             RecoveryError::Incomplete { .. } => Failure::new(Code::Damaged, text).hint(
                 "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
             ),
+            RecoveryError::StoreMissing { .. } => Failure::new(Code::Damaged, text)
+                .hint("To continue without any keys or users, run `coracle recover` with --accept-data-loss."),
             RecoveryError::DamagedLog { .. } | RecoveryError::LostWrites { .. } => Failure::new(Code::Damaged, text),
             RecoveryError::NotReplaced { storage, .. } => {
                 let storage = quote(&storage);

@@ -23,13 +23,13 @@ const COPY_HINT: &str =
     "Set TMPDIR to a directory with enough free space. If a file is unreadable, try `coracle backup --salvage`.";
 
 /// A location at which a node's data can be opened. Dropping it deletes the copy, if there is one.
-pub(super) struct Openable {
-    pub(super) url: StorageUrl,
+pub(crate) struct Openable {
+    pub(crate) url: StorageUrl,
     _copy: Option<TempDir>,
 }
 
 /// Copies a node's directory if it is on a read-only file system.
-pub(super) fn openable(original: &StorageUrl) -> Outcome<Openable> {
+pub(crate) fn openable(original: &StorageUrl) -> Outcome<Openable> {
     let mut url = original.clone();
     let (StorageUrl::File { path, .. } | StorageUrl::Sled { path }) = &mut url else {
         return Ok(Openable { url, _copy: None });

@@ -9,34 +9,38 @@ use std::{
 
 use clap::Args;
 use coracle::{
-    Recovery, RecoveryError, RestoredCluster, StoppedNode, StorageUrl, StoreOptions,
+    Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode, StorageUrl, StoreOptions,
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
-    internal::{DirectorySwap, open_node},
+    internal::{DirectorySwap, StoredData},
     level::{Error, Revision, machine::BackupSummary},
 };
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    LossArgs, RevisionArgs, as_json, blocking, describe,
+    JOIN_IF_USERS, LossArgs, RevisionArgs, as_json, blocking, describe,
     interrupted::check_not_split,
     salvage,
     source::{directory, read},
+    stopped::{machine_of, open_node},
 };
-use crate::common::{
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    out, parse,
-    quote::rename,
-    text,
+use crate::{
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out, parse, program,
+        quote::rename,
+        text,
+    },
+    machine::Machine,
 };
 
 /// The node to recover.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
     /// The node's data directory, or its Redis storage URL
-    #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
+    #[arg(value_name = "DIRECTORY", default_value = program::default_directory())]
     pub(crate) directory: PathBuf,
     /// Skip the confirmation prompt
     #[arg(long)]
@@ -48,8 +52,6 @@ pub struct RecoverArgs {
 /// Time after which no member still reports a leader that was lost before this command.
 const LOST_LEADER_TIME: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_millis(250);
-const PLACE: &str =
-    "Pass the directory given to `coracle serve --storage`, or ./coracle-data in the node's working directory.";
 
 /// Makes a stopped node the only member of a new cluster.
 pub async fn recover(cluster: &ClusterArgs, args: RecoverArgs, start: RevisionArgs) -> Outcome {
@@ -60,7 +62,10 @@ pub async fn recover(cluster: &ClusterArgs, args: RecoverArgs, start: RevisionAr
     if let Some(url) = url {
         // The text may contain a password, which this error omits.
         let url = url.parse::<StorageUrl>().map_err(|error| Failure::new(Code::Usage, error.to_string()))?;
-        return recover_namespace(cluster, &args, start, url).await;
+        return match program::machine() {
+            Some(machine) => recover_application(cluster, &args, machine, url).await,
+            None => recover_namespace(cluster, &args, start, url).await,
+        };
     }
     if let Some(swap) = DirectorySwap::interrupted(&args.directory) {
         let old = swap.old.clone();
@@ -68,8 +73,15 @@ pub async fn recover(cluster: &ClusterArgs, args: RecoverArgs, start: RevisionAr
     }
     check_not_split(&args.directory)?;
     let place = args.directory.display().to_string();
-    let path = fs::canonicalize(&args.directory)
-        .map_err(|error| Failure::io(format_args!("could not open {place}"), &error).hint(PLACE))?;
+    let path = fs::canonicalize(&args.directory).map_err(|error| {
+        Failure::io(format_args!("could not open {place}"), &error).hint(format!(
+            "Pass the directory given to `coracle serve --storage`, or {} in the node's working directory.",
+            program::default_directory()
+        ))
+    })?;
+    if let Some(machine) = program::machine() {
+        return recover_application(cluster, &args, machine, directory(&path)?).await;
+    }
     let swap = DirectorySwap::new(path);
     if let Some(taken) = [&swap.old, &swap.new].into_iter().find(|path| path.exists()) {
         let taken = taken.display().to_string();
@@ -110,6 +122,46 @@ async fn recover_namespace(cluster: &ClusterArgs, args: &RecoverArgs, start: Rev
     let created = created.await?;
     start.warn_if_repeatable(created.revision);
     report(cluster, &created, None, peers.as_deref())
+}
+
+/// Recovers an application's state machine and the key-value store beside it, in place.
+async fn recover_application(
+    cluster: &ClusterArgs,
+    args: &RecoverArgs,
+    machine: &'static Machine,
+    url: StorageUrl,
+) -> Outcome {
+    let opened = url.clone();
+    // The log of an interrupted recovery already names the new cluster, which would pass for a majority.
+    let node = blocking(move || {
+        let is_recovering = StoredData::open(&opened, machine.name)?.is_recovering()?;
+        Ok((!is_recovering).then(|| open_node(&opened)).transpose()?)
+    });
+    let approved = match node.await? {
+        Some(node) => Some(approve(cluster, args, node, &url).await?),
+        None => None,
+    };
+    let (node, peers) = approved.unzip();
+    let accepts_data_loss = args.loss.accept_data_loss || node.as_ref().is_some_and(|node| node.check_log().is_err());
+    let recovered = blocking(move || {
+        drop(node);
+        let opened = machine_of(machine, &url)?;
+        // The node checks the storage's durability when it starts.
+        let recovery = Recovery::open(&url, &StoreOptions::default().allow_weaker_durability(true))?;
+        let recovered = opened.recover_in(&mut if accepts_data_loss { recovery.accept_data_loss() } else { recovery });
+        // Opening the data gives the new files to the directory's owner.
+        let reopened = StoredData::open(&url, machine.name);
+        Ok(recovered.and_then(|recovered| reopened.map(|_| recovered))?)
+    });
+    let RestoredGroup { cluster: created, node, machine, data_index: index, .. } = recovered.await?;
+    let join = peers.flatten().unwrap_or_else(|| "ADDRESS".to_owned());
+    let backup = json!({ "state_machine": machine.to_string(), "index": index.0 });
+    let text = format!(
+        "created cluster {created} with {machine} at index {index}\n\
+         Start this node as before.\n\
+         To add more nodes, start each with empty storage and --join {join}.\n{JOIN_IF_USERS}"
+    );
+    out::result(cluster, json!({ "cluster": created.to_string(), "node": node.to_string(), "backup": backup }), text)
 }
 
 /// Checks that the node should be recovered, and gets consent to any loss. Returns the node and its peer address.
@@ -284,6 +336,9 @@ impl Survey {
                 "- Never restart those nodes with their old data afterwards: a majority of them would revive the old cluster alongside the new one.",
             ];
             lines.extend(of_missing.map(str::to_owned));
+        }
+        if program::machine().is_some() && !others.is_empty() {
+            lines.push("- Keys and users have their own log, which was not compared. Changes that only the other survivors hold will be lost.".to_owned());
         }
         if self.members.node(self.own).is_none() {
             lines.push("- This node was removed from its cluster and may be missing many later writes.".to_owned());

@@ -9,7 +9,7 @@ use coracle::{
 use serde_json::json;
 
 use super::{
-    LossArgs, RevisionArgs, Summary,
+    JOIN_IF_USERS, LossArgs, RevisionArgs, Summary,
     archive::PointArgs,
     as_json, blocking, describe,
     source::{Source, unreadable},
@@ -20,7 +20,7 @@ use crate::{
         connect::ClusterArgs,
         exit::{Code, Failure, Outcome},
         node_state::id,
-        out, parse,
+        out, parse, program,
         quote::quote,
     },
 };
@@ -61,8 +61,8 @@ pub async fn restore(cluster: &ClusterArgs, args: RestoreArgs, start: RevisionAr
     point.with_scratch(restore).await
 }
 
-/// Describes a restored key-value store, and how to start it.
-fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&StorageUrl>, name: &str) -> Summary {
+/// Explains how to start the restored cluster.
+fn how_to_start(storage: Option<&StorageUrl>, name: &str) -> String {
     let mut start = "coracle serve /ip4/127.0.0.1/tcp/9490".to_owned();
     if let Some(storage) = storage {
         start.push_str(&format!(" --storage {}", quote(&storage.to_string())));
@@ -70,10 +70,17 @@ fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&St
     if name != "coracle" {
         start.push_str(&format!(" --cluster {}", quote(name)));
     }
+    format!(
+        "Start the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address."
+    )
+}
+
+/// Describes a restored key-value store.
+fn summary(restored: &RestoredGroup, backup: &BackupSummary, start: &str) -> Summary {
     let new = id(restored.cluster.0);
     let node = id(restored.node.0);
     let text = format!(
-        "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.{}",
+        "created cluster {new} with {}\nIt continues from revision {}.\n{start}{}",
         describe(backup),
         restored.index,
         super::join_with_users(backup)
@@ -82,13 +89,17 @@ fn summary(restored: &RestoredGroup, backup: &BackupSummary, storage: Option<&St
 }
 
 /// Describes a restored custom state machine, which only its application can start.
-fn custom_summary(restored: &RestoredGroup, storage: &StorageUrl) -> Summary {
+fn custom_summary(restored: &RestoredGroup, storage: &StorageUrl, start: &str) -> Summary {
     let RestoredGroup { machine, data_index: index, .. } = restored;
     let cluster = id(restored.cluster.0);
     let node = id(restored.node.0);
-    let text = format!(
-        "created cluster {cluster} with {machine} at index {index}\nStart the application on {storage}, and with an empty database if it has its own.\nDo not restore on the other nodes: start them with empty storage, and let them join."
-    );
+    let start = match program::machine() {
+        Some(_) => format!("{start}\n{JOIN_IF_USERS}"),
+        None => format!(
+            "Start the application on {storage}, and with an empty database if it has its own.\nDo not restore on the other nodes: start them with empty storage, and let them join."
+        ),
+    };
+    let text = format!("created cluster {cluster} with {machine} at index {index}\n{start}");
     let backup = json!({ "state_machine": machine.to_string(), "index": index.0 });
     (json!({ "cluster": cluster, "node": node, "backup": backup }), text)
 }
@@ -103,10 +114,13 @@ fn create(
 ) -> Outcome<Summary> {
     let storage = match given.clone() {
         Some(storage) => storage,
-        None => StorageUrl::found_or_default().map_err(RecoveryError::from)?,
+        None => StorageUrl::of_directory(program::default_directory()).map_err(RecoveryError::from)?,
     };
     // Opening the source can take minutes.
-    let pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
+    let mut pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
+    if let Some(machine) = program::machine() {
+        pending.require_typed(machine.name);
+    }
     let (mut source, archive) = match point.replay_cluster(backup)? {
         Some((replayed, archive)) => (Source::of_reader(backup, replayed), Some(archive)),
         None => (Source::open(backup, loss)?, None),
@@ -114,20 +128,21 @@ fn create(
     let bar = progress::of_file(source.input.bytes);
     let restored = restore_node(&pending, name, &mut bar.wrap_read(&mut source.input.reader), start.requested());
     bar.finish_and_clear();
-    match restored {
+    let steps = how_to_start(given.as_ref(), name);
+    let (mut json, text) = match restored {
         Ok((restored, Some(backup))) => {
             start.warn_if_repeatable(Revision(restored.index.0));
-            let (mut json, text) = summary(&restored, &backup, given.as_ref(), name);
-            if let Some(archive) = archive {
-                json["archive"] = archive;
-            }
-            Ok((json, text))
+            Ok(summary(&restored, &backup, &steps))
         }
-        Ok((restored, None)) => Ok(custom_summary(&restored, &storage)),
+        Ok((restored, None)) => Ok(custom_summary(&restored, &storage, &steps)),
         Err(RecoveryError::CustomMachine { .. }) => {
             Err(Failure::new(Code::Usage, "--revision needs a backup of the key-value store"))
         }
         Err(error @ RecoveryError::InvalidBackup { .. }) => Err(unreadable(&source.input.name, &error)),
         Err(error) => Err(error.into()),
+    }?;
+    if let Some(archive) = archive {
+        json["archive"] = archive;
     }
+    Ok((json, text))
 }

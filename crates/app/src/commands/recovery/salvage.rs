@@ -26,7 +26,7 @@ use crate::{
     common::{
         connect::ClusterArgs,
         exit::{Code, Failure, Outcome},
-        out,
+        out, program,
         quote::quote,
         text,
     },
@@ -34,19 +34,22 @@ use crate::{
 
 const DELETED_KEYS: &str = "the list of unfinished range deletes is lost, so recently cleared keys may reappear";
 
-/// Returns the command that salvages a directory.
-pub(crate) fn command(directory: &Path) -> String {
-    format!("coracle backup salvaged.backup --salvage --from {}", quote(&directory.display().to_string()))
+/// Returns the command that salvages a directory. An application has none.
+pub(crate) fn command(directory: &Path) -> Option<String> {
+    let directory = quote(&directory.display().to_string());
+    program::machine().is_none().then(|| format!("coracle backup salvaged.backup --salvage --from {directory}"))
 }
 
 /// Adds the salvage as the last resort, if a failure is caused by damage in `directory`.
 pub(crate) fn suggest(failure: Failure, directory: Option<&Path>) -> Failure {
-    match directory {
-        Some(directory) if failure.code == Code::Damaged && directory.join("log").is_dir() => failure.note(&format!(
-            "If no intact copy or recent backup exists, `{}` saves the intact keys and lists the lost ones.",
-            command(directory)
+    match directory
+        .filter(|directory| failure.code == Code::Damaged && directory.join("log").is_dir())
+        .and_then(command)
+    {
+        Some(command) => failure.note(&format!(
+            "If no intact copy or recent backup exists, `{command}` saves the intact keys and lists the lost ones."
         )),
-        _ => failure,
+        None => failure,
     }
 }
 

@@ -4,7 +4,7 @@ use std::{io::Read, path::Path};
 
 use coracle::{
     BuildError, RecoveryError, StoppedNode, StorageUrl,
-    internal::{BackupContents, open_node, read_backup},
+    internal::{BackupContents, read_backup},
     level::machine::{BackupKey, BackupSummary},
     storage::{Result, StorageError},
 };
@@ -13,14 +13,16 @@ use super::{
     LossArgs,
     archive::is_archive,
     read_only::{Openable, openable},
-    salvage, warn_of_other_groups,
+    salvage,
+    stopped::open_node,
+    warn_of_other_groups,
 };
 use crate::{
     commands::progress,
     common::{
         exit::{Code, Failure, Outcome},
         input::Input,
-        out,
+        out, program,
     },
 };
 
@@ -56,7 +58,7 @@ impl Source {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { .. })) => {
                 let failure = Failure::new(Code::Configuration, error.to_string());
                 let text = "If this node is running, back up the cluster instead; there is no need to stop it:";
-                failure.steps(text, ["coracle backup coracle.backup".to_owned()])
+                failure.steps(text, [program::backup_command()])
             }
             _ => salvage::suggest(error.into(), directory),
         })?;
@@ -94,7 +96,7 @@ pub(super) fn read(
 }
 
 /// Returns the storage URL of an existing directory.
-pub(super) fn directory(path: &Path) -> Outcome<StorageUrl> {
+pub(crate) fn directory(path: &Path) -> Outcome<StorageUrl> {
     StorageUrl::of_directory(path).map_err(|error| salvage::suggest(RecoveryError::from(error).into(), Some(path)))
 }
 

@@ -1,0 +1,11 @@
+//! Two applications in one binary, which is `tally` if it is started under that name, and `notes` otherwise.
+
+#[expect(unreachable_pub, reason = "`pub` marks the commands and queries")]
+mod notes;
+mod tally;
+
+use std::{env, process::ExitCode};
+
+fn main() -> ExitCode {
+    if env::args().next().is_some_and(|name| name == "tally") { tally::run() } else { notes::run() }
+}
