@@ -4,16 +4,14 @@ use coracle::prelude::*;
 #[derive(Default, serde::Serialize, serde::Deserialize)]
 struct Counter(i64);
 
-impl TypedMachine for Counter {
-    type Command = i64;
-    type Reply = i64;
-    type Query = ();
-    type Answer = i64;
-    fn apply(&mut self, amount: i64, _: &mut ApplyContext) -> i64 {
-        self.0 += amount;
+#[coracle::machine(name = "counter")]
+impl Counter {
+    pub fn add(&mut self, amount: i64) -> i64 {
+        self.0 = self.0.saturating_add(amount);
         self.0
     }
-    fn query(&self, (): ()) -> i64 {
+
+    pub fn total(&self) -> i64 {
         self.0
     }
 }
@@ -24,7 +22,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let node = |at: usize| Node::builder().address(peers[at]).peers(peers).storage("memory:");
     let start = |at| node(at).state_machine(Typed::new(Counter::default())).build();
     let (first, second, _third) = tokio::try_join!(start(0), start(1), start(2))?;
-    assert_eq!(first.typed::<Counter>()?.propose(42).await?, 42);
-    assert_eq!(second.typed::<Counter>()?.query(()).await?, 42);
+    assert_eq!(CounterClient::new(first.typed()?).add(42).await?, 42);
+    assert_eq!(CounterClient::new(second.typed()?).total().await?, 42);
     Ok(())
 }

@@ -36,6 +36,14 @@ pub(crate) fn signature(function: &ImplItemFn) -> Result<()> {
     conditional.map_or(Ok(()), |attribute| Err(Error::new_spanned(attribute, message)))
 }
 
+/// Rejects a `wake` that was kept from a hand-written state machine.
+pub(crate) fn not_wake(function: &ImplItemFn, is_internal: bool) -> Result<()> {
+    let message =
+        "Coracle does not call `wake` here; use a `Timers` field and `#[timer(field)]`, or rename this method";
+    let is_wake = function.sig.ident == "wake" && !is_internal;
+    if is_wake { Err(Error::new_spanned(&function.sig.ident, message)) } else { Ok(()) }
+}
+
 pub(crate) fn argument(ty: &Type) -> Result<()> {
     let message = match () {
         () if types::is_context(ty) => "Coracle lends the context; write `&mut ApplyContext`",

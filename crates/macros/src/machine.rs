@@ -152,8 +152,10 @@ fn versions(machine: &Machine, kind: &Ident) -> TokenStream {
     let input = local("input");
     let of_arguments = commands.iter().flat_map(Method::arguments).filter_map(|argument| argument.since);
     let of_commands = commands.iter().filter_map(|command| command.since);
-    let highest =
-        of_arguments.chain(of_commands).chain(migrations.iter().map(|(version, _)| *version)).fold(1, u32::max);
+    let highest = of_arguments
+        .chain(of_commands)
+        .chain(migrations.iter().map(|(version, _)| *version))
+        .fold(machine.version, u32::max);
     let required = commands.iter().map(|command| {
         let variant = command.variant();
         let since = command.since.unwrap_or(1);

@@ -4,8 +4,8 @@ use heck::ToUpperCamelCase;
 use proc_macro2::{Span, TokenStream};
 use quote::format_ident;
 use syn::{
-    Error, FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, LitStr, Pat, PatType, ReceiverKind, Result, ReturnType, Type,
-    Visibility, ext::IdentExt, parse::Parser, parse_quote,
+    Error, FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, LitInt, LitStr, Pat, PatType, ReceiverKind, Result,
+    ReturnType, Type, Visibility, ext::IdentExt, parse::Parser, parse_quote, spanned::Spanned,
 };
 
 use crate::{
@@ -19,9 +19,12 @@ pub(crate) struct Machine {
     /// The type's name, with which the generated names begin.
     pub(crate) ident: Ident,
     pub(crate) name: String,
+    /// The version that the attribute sets. The methods may raise it.
+    pub(crate) version: u32,
     pub(crate) commands: Vec<Method>,
     pub(crate) queries: Vec<Method>,
-    /// The timer methods with their fields, in the order of the fields' names, so that reordering has no effect.
+    /// The timer methods with their fields. Each has its field's name, and is sorted by it, so that reordering has no
+    /// effect.
     pub(crate) timers: Vec<(TokenStream, Method)>,
     /// The migrations with their versions.
     pub(crate) migrations: Vec<(u32, Method)>,
@@ -59,13 +62,14 @@ impl Machine {
     /// Reads a block, and removes the macro's attributes from it, also if there are errors.
     pub(crate) fn take_from(block: &mut ItemImpl, arguments: TokenStream) -> std::result::Result<Machine, Vec<Error>> {
         let mut errors = Vec::from_iter(check::block(block).err());
-        let name = read_name(arguments).map_err(|error| errors.push(error)).unwrap_or_default();
+        let (name, version) = read_options(arguments).map_err(|error| errors.push(error)).unwrap_or_default();
         let ty = (*block.self_ty).clone();
         let ident = types::name(&ty).cloned().unwrap_or_else(|| format_ident!("Machine"));
         let mut machine = Machine {
             ty,
             ident,
             name,
+            version,
             commands: Vec::new(),
             queries: Vec::new(),
             timers: Vec::new(),
@@ -76,7 +80,7 @@ impl Machine {
                 errors.extend(machine.add(function).err());
             }
         }
-        machine.timers.sort_by_key(|(field, _)| field.to_string());
+        machine.timers.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         errors.extend(check::machine(&machine));
         if errors.is_empty() { Ok(machine) } else { Err(errors) }
     }
@@ -89,21 +93,24 @@ impl Machine {
         let timer = own.timer()?;
         let migration = own.version("migrate")?;
         let is_internal = timer.is_some() || migration.is_some();
+        check::not_wake(function, is_internal)?;
         if !is_internal && (!matches!(function.vis, Visibility::Public(_)) || function.sig.receiver().is_none()) {
             let place = "a function that clients cannot call; make it a `pub fn` with `&mut self`";
             return [own].into_iter().chain(of_inputs).try_for_each(|attributes| attributes.finish(place));
         }
         check::signature(function)?;
         let is_command = is_mutable(function)?;
-        let mut method = Method::read(function, of_inputs, &self.ty)?;
+        let mut method = Method::read(function, of_inputs, &self.ty, is_internal)?;
         if is_internal {
             check::internal(function, &method, is_command, timer.is_some(), migration.is_some())?;
-            own.finish("a timer or a migration; remove it")?;
             match timer {
-                Some(field) => self.timers.push((field, method)),
+                Some(field) => {
+                    method.name = own.name()?.unwrap_or_else(|| field.to_string().split_whitespace().collect());
+                    self.timers.push((field, method));
+                }
                 None => self.migrations.extend(migration.map(|version| (version, method))),
             }
-            return Ok(());
+            return own.finish("a timer or a migration; remove it");
         }
         method.name = own.name()?.unwrap_or(method.name);
         if is_command {
@@ -132,10 +139,11 @@ impl Machine {
 }
 
 impl Method {
-    fn read(function: &ImplItemFn, of_inputs: Vec<Attributes>, own: &Type) -> Result<Method> {
+    fn read(function: &ImplItemFn, of_inputs: Vec<Attributes>, own: &Type, is_internal: bool) -> Result<Method> {
         let inputs =
             function.sig.inputs.iter().filter_map(|it| if let FnArg::Typed(it) = it { Some(it) } else { None });
-        let parameters = inputs.zip(of_inputs).map(|(input, attributes)| Parameter::read(input, attributes, own));
+        let parameters =
+            inputs.zip(of_inputs).map(|(input, attributes)| Parameter::read(input, attributes, own, is_internal));
         let returns = match &function.sig.output {
             ReturnType::Default => parse_quote!(()),
             ReturnType::Type(_, ty) => check::result(ty).and_then(|()| types::resolve(ty, own))?,
@@ -165,7 +173,7 @@ impl Method {
 }
 
 impl Parameter {
-    fn read(input: &PatType, mut attributes: Attributes, own: &Type) -> Result<Parameter> {
+    fn read(input: &PatType, mut attributes: Attributes, own: &Type, is_internal: bool) -> Result<Parameter> {
         if let Type::Reference(reference) = types::bare(&input.ty)
             && types::is_context(&reference.elem)
         {
@@ -173,14 +181,15 @@ impl Parameter {
             return Ok(Parameter::Context(reference.and_token.span));
         }
         check::argument(&input.ty)?;
-        let Pat::Ident(pattern) = &*input.pat else {
-            let message = "an argument is stored under its name, so give it one, and destructure it in the body";
-            return Err(Error::new_spanned(&input.pat, message));
+        let ident = match &*input.pat {
+            Pat::Ident(pattern) => without_underscores(&pattern.ident),
+            // A timer's key is not stored under a name.
+            pattern if is_internal => Ident::new("key", pattern.span()),
+            pattern => {
+                let message = "an argument is stored under its name, so give it one, and destructure it in the body";
+                return Err(Error::new_spanned(pattern, message));
+            }
         };
-        let mut ident =
-            syn::parse_str::<Ident>(&format!("r#{}", pattern.ident.unraw().to_string().trim_start_matches('_')))
-                .unwrap_or_else(|_| pattern.ident.clone());
-        ident.set_span(pattern.ident.span());
         let name = attributes.name()?.unwrap_or_else(|| ident.unraw().to_string());
         let since = attributes.version("since")?;
         attributes.finish("an argument; remove it")?;
@@ -204,17 +213,30 @@ fn is_mutable(function: &ImplItemFn) -> Result<bool> {
     }
 }
 
-/// Reads `name = "..."`.
-fn read_name(arguments: TokenStream) -> Result<String> {
+fn without_underscores(ident: &Ident) -> Ident {
+    // The rest may be a keyword, or no name at all.
+    let raw = format!("r#{}", ident.unraw().to_string().trim_start_matches('_'));
+    let mut trimmed = syn::parse_str::<Ident>(&raw).unwrap_or_else(|_| ident.clone());
+    trimmed.set_span(ident.span());
+    trimmed
+}
+
+/// Reads `name = "..."` and `version = N`.
+fn read_options(arguments: TokenStream) -> Result<(String, u32)> {
     let mut name = None;
+    let mut version = 1;
     let parser = syn::meta::parser(|option| {
-        if !option.path.is_ident("name") {
-            return Err(option.error("unknown option; the only one is `name = \"...\"`"));
+        if option.path.is_ident("name") {
+            name = Some(option.value()?.parse::<LitStr>()?.value());
+        } else if option.path.is_ident("version") {
+            version = version.max(option.value()?.parse::<LitInt>()?.base10_parse()?);
+        } else {
+            return Err(option.error("unknown option; expected `name = \"...\"` or `version = 2`"));
         }
-        name = Some(option.value()?.parse::<LitStr>()?.value());
         Ok(())
     });
     parser.parse2(arguments)?;
     let message = "name the state machine, as in `machine(name = \"jobs\")`; the name is stored with its data";
-    name.filter(|name| !name.is_empty()).ok_or_else(|| Error::new(Span::call_site(), message))
+    let name = name.filter(|name| !name.is_empty()).ok_or_else(|| Error::new(Span::call_site(), message))?;
+    Ok((name, version))
 }

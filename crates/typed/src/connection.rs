@@ -45,9 +45,9 @@ pub trait Connection: Clone + Send + Sync + 'static {
     /// Waits for a turn to send a command that takes something, such as a job, which `query` counts. The answer must be
     /// an integer, on its own or in an enum variant.
     ///
-    /// Each node grants as many permits as are counted, oldest waiter first, so one job wakes one worker. Drop the
-    /// permit once the command has returned; it also expires after a second. It reserves nothing, so the command must
-    /// still handle the case that there is nothing to take.
+    /// Each node grants as many permits as are counted, so one job wakes one worker. Users take turns, each with its
+    /// oldest waiter. Drop the permit once the command has returned; it also expires after a second. It reserves
+    /// nothing, so the command must still handle the case that there is nothing to take.
     fn permit(
         &self,
         query: <Self::Machine as Protocol>::Query,
@@ -113,8 +113,8 @@ impl<T> fmt::Debug for Watch<T> {
     }
 }
 
-/// Creates a watch. `next` receives the encoded query and the previous answer, and waits for the encoded pair of a later
-/// index and another answer.
+/// Creates a watch. `next` receives the encoded query and the previous answer, and waits for the encoded pair of a
+/// later index and another answer.
 pub fn watch_with<A, F>(query: &impl Serialize, next: impl Fn(Bytes, Option<Seen>) -> F + Send + 'static) -> Watch<A>
 where
     A: Serialize + DeserializeOwned + 'static,

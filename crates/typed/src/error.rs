@@ -27,7 +27,7 @@ pub enum TypedError {
     Unknown(String),
     /// The command requires a version that not all members support.
     #[error(
-        "command requires version {version}, but member {node} is only known to support version {supported}; upgrade or remove it"
+        "command requires version {version}, but member {node} is only known to support version {supported}; upgrade or remove it, or release a held cluster format"
     )]
     UnsupportedVersion {
         /// The command's version.

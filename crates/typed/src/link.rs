@@ -85,8 +85,8 @@ pub struct Link {
     supported: u32,
     /// This release's commands, or nothing if it does not list its methods.
     pub(crate) signatures: Bytes,
-    /// This node's ID, once it has replayed the log and announces its release.
-    pub(crate) announcer: OnceLock<NodeId>,
+    /// This node's ID, and the index after which it announces its release.
+    pub(crate) announcer: OnceLock<(NodeId, Index)>,
     /// The state's wall time, while that is well ahead of the voters' clocks.
     pub(crate) stalled_at: Mutex<Option<SystemTime>>,
     command_check: CommandCheck,
@@ -111,7 +111,8 @@ impl Link {
     /// Creates the link for a state machine that supports versions up to `supported`.
     pub fn new<P: Protocol>(supported: u32) -> Arc<Link> {
         // No command would ever start the last migration.
-        let migrates_early = !P::METHODS.is_empty() && P::METHODS.iter().all(|it| it.version_max() < supported);
+        let migrates_early =
+            !P::METHODS.is_empty() && P::METHODS.iter().all(|it| it.is_retired || it.version_max() < supported);
         Arc::new(Link {
             type_id: TypeId::of::<P>(),
             type_name: type_name::<P>(),
@@ -245,19 +246,22 @@ impl Link {
     pub fn announcement(&self, node: NodeId) -> Option<Command<'_>> {
         let status = self.status.borrow();
         let signatures = if self.has_context() { &self.signatures[..] } else { &[] };
-        let is_recorded = *status.versions.members.get(&node)? == self.supported
-            && status.described.get(&node).map_or(&[][..], |described| described) == signatures;
-        match signatures {
-            _ if is_recorded => None,
-            [] => Some(Command::Announce(node, self.supported)),
-            _ => Some(Command::Describe(node, self.supported, signatures)),
+        let recorded = *status.versions.members.get(&node)?;
+        let described = status.described.get(&node).map_or(&[][..], |described| described);
+        if recorded == self.supported && described == signatures {
+            None
+        } else if signatures.is_empty() || recorded > self.supported {
+            // A downgrade cannot wait for the replay, which the commands have to.
+            Some(Command::Announce(node, self.supported))
+        } else {
+            Some(Command::Describe(node, self.supported, signatures))
         }
     }
 
-    /// Declares that the replica has caught up, so that it stops if the group rejects its announcement. An earlier
-    /// rejection in the log must not stop a replay, because the other members may have changed since.
-    pub fn set_announcing(&self, node: NodeId) {
-        self.announcer.get_or_init(|| node);
+    /// Declares that the replica has caught up to `applied`, so that it stops if the group then rejects its
+    /// announcement. An earlier rejection must not stop a replay, because the other members may have changed since.
+    pub fn set_announcing(&self, node: NodeId, applied: Index) {
+        self.announcer.get_or_init(|| (node, applied));
     }
 
     /// Returns the initial state's status.

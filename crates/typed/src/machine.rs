@@ -39,8 +39,8 @@ pub trait TypedMachine: Send + 'static {
     /// another. Empty by default, which leaves it unnamed.
     const NAME: &'static str = "";
 
-    /// The commands and queries, if they are enum variants with named fields, and each reply or answer is a variant with
-    /// the same name. JSON calls use this list, and a node stops if its commands contradict another member's.
+    /// The commands and queries, if they are enum variants with named fields, and each reply or answer is a variant
+    /// with the same name. JSON calls use this list, and a node stops if its commands contradict another member's.
     const METHODS: &'static [Method] = &[];
 
     /// Executes a committed command. A panic stops the node.

@@ -76,7 +76,7 @@ impl Method {
 pub struct Argument {
     /// The field's serialized name.
     pub name: &'static str,
-    /// The Rust type, for display.
+    /// The Rust type as written. Members compare it as far as it consists of `Option`, `Vec`, `String` and primitives.
     pub type_name: &'static str,
     /// The version that added the argument.
     pub since: u32,

@@ -15,7 +15,7 @@ use crate::{
 
 const POLL_MARK: [u8; 3] = [MARK[0], MARK[1], 7];
 /// Maximum size of an answer that a poll returns. Each waiter fetches a larger one, within its own memory budget.
-pub const POLLED_BYTES_MAX: usize = 1 << 10;
+pub const POLLED_BYTES_MAX: usize = 4 << 10;
 /// Time after which a poll leaves its remaining queries to the next one, so that commands can run.
 const POLL_TIME_MAX: Duration = Duration::from_millis(2);
 

@@ -1,5 +1,5 @@
-//! Remote workers place orders through leader kills, a member replacement, a rolling upgrade and a restore, and
-//! through an upgrade of Coracle.
+//! Remote workers place orders through leader kills, a member replacement and a restore, and through an upgrade of
+//! Coracle.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use std::{
@@ -14,17 +14,15 @@ use std::{
     time::Duration,
 };
 
-use clap::Parser;
 use coracle::{
     client::{Client, ClientOptions},
     level::Level,
-    typed::{ApplyContext, RemoteHandle, TypedError, TypedMachine},
+    typed::{RemoteHandle, TypedError, TypedMachine},
 };
 use coracle_test_kit::{ports, process::Process};
 use coracle_test_scope::{require, runs_long_tests, skip};
-use orders::{Command, Member, NAME, Orders, Query, Release};
+use orders::{Command, Orders, Query};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::TcpListener,
@@ -33,42 +31,12 @@ use tokio::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(180);
-/// Holds a member's arguments, one per line, if this process is to run the second release.
-const SECOND_RELEASE: &str = "ORDERS_SECOND_RELEASE";
 /// Starts the IDs of the orders that a separate program places.
 const PROGRAM_PREFIX: &str = "program";
 
-/// Has a higher version, but leaves the workers' command as it is.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(transparent)]
-struct Second(Orders);
-
-impl TypedMachine for Second {
-    type Command = Command;
-    type Reply = bool;
-    type Query = Query;
-    type Answer = Vec<(String, String)>;
-
-    const VERSION: u32 = 2;
-
-    fn apply(&mut self, command: Command, context: &mut ApplyContext) -> bool {
-        self.0.apply(command, context)
-    }
-
-    fn query(&self, query: Query) -> Vec<(String, String)> {
-        self.0.query(query)
-    }
-
-    fn command_version(command: &Command) -> u32 {
-        if matches!(command, Command::Place { .. }) { 1 } else { 2 }
-    }
-}
-
-impl Release for Second {}
-
 struct Cluster {
-    /// The first release's program.
-    program: PathBuf,
+    /// Version 0.1.4's program, which runs instead of this one if it is set.
+    released: Option<PathBuf>,
     folder: PathBuf,
     peers: Vec<String>,
     endpoints: Vec<String>,
@@ -83,8 +51,15 @@ impl Cluster {
         let ports = ports::several(6).unwrap();
         let peers = ports[..3].iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
         let endpoints = ports[3..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let program = env!("CARGO_BIN_EXE_orders").into();
-        Cluster { program, folder, peers, endpoints, relay: relay.to_owned(), processes: BTreeMap::new(), starts: 0 }
+        Cluster {
+            released: None,
+            folder,
+            peers,
+            endpoints,
+            relay: relay.to_owned(),
+            processes: BTreeMap::new(),
+            starts: 0,
+        }
     }
 
     fn directory(&self, at: usize) -> PathBuf {
@@ -92,18 +67,18 @@ impl Cluster {
     }
 
     /// Kills the member if it runs, and starts it.
-    fn start(&mut self, at: usize, release: u32, option: &[&str]) {
+    fn start(&mut self, at: usize, option: &[&str]) {
         self.kill(at);
         let directory = self.directory(at).display().to_string();
-        let arguments = [&[&*directory, &self.peers[at], &self.endpoints[at], &self.relay], option].concat();
-        let mut program = Program::new(&self.program);
-        program.arg("serve").args(&arguments);
-        if release == 2 {
-            program = Program::new(env::current_exe().unwrap());
-            program
-                .args(["--nocapture", "no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_restore"])
-                .env(SECOND_RELEASE, arguments.join("\n"));
+        let mut program = Program::new(self.released.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_orders"))));
+        program.arg("serve");
+        if self.released.is_some() {
+            program.args([&directory, &self.peers[at], &self.endpoints[at], &self.relay]);
+        } else {
+            program.args([&self.peers[at], "--api", &self.endpoints[at], "--relay", &self.relay, "--exit-with-stdin"]);
+            program.args(["--storage", &format!("file:{directory}")]).args(option.first().map(|_| "--replace-wiped"));
         }
+        program.args(option);
         self.starts += 1;
         let log = self.folder.join(format!("{at}.{}.log", self.starts));
         self.processes.insert(at, Process::start(&mut program, &log).unwrap());
@@ -168,7 +143,7 @@ async fn relay(mails: Ids) -> String {
     address
 }
 
-/// Workers with a client each, which still run the first release.
+/// Workers with a client each.
 struct Workers {
     acknowledged: Ids,
     is_done: Arc<AtomicBool>,
@@ -179,7 +154,7 @@ impl Workers {
     fn start(cluster: &Cluster, prefix: &'static str) -> Workers {
         let mut workers = Workers { acknowledged: Ids::default(), is_done: Arc::default(), tasks: JoinSet::new() };
         for worker in 0..4 {
-            let orders = RemoteHandle::<Orders>::new(cluster.client(), NAME);
+            let orders = RemoteHandle::<Orders>::new(cluster.client(), Orders::NAME);
             let acknowledged = workers.acknowledged.clone();
             let is_done = workers.is_done.clone();
             workers.tasks.spawn(async move {
@@ -240,7 +215,7 @@ impl Drop for Workers {
 
 /// Returns the cluster's order IDs, once all their mails have arrived.
 async fn confirmed_orders(cluster: &Cluster, mails: &Ids) -> BTreeSet<String> {
-    let orders = RemoteHandle::<Orders>::new(cluster.client(), NAME);
+    let orders = RemoteHandle::<Orders>::new(cluster.client(), Orders::NAME);
     let ids: BTreeSet<String> = orders.query(Query::Items).await.unwrap().into_iter().map(|(id, _)| id).collect();
     wait_for("all mails", async || ids.is_subset(&mails.lock()).then_some(())).await;
     wait_for("an empty outbox", async || orders.query(Query::Outbox).await.unwrap().is_empty().then_some(())).await;
@@ -259,11 +234,7 @@ async fn download_backup(cluster: &Cluster) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_restore() {
-    if let Ok(arguments) = env::var(SECOND_RELEASE) {
-        let member = Member::parse_from(["orders"].into_iter().chain(arguments.lines()));
-        return orders::serve::<Second>(member).await.unwrap();
-    }
+async fn no_order_or_mail_is_lost_through_kills_a_replacement_and_a_restore() {
     require!(runs_long_tests());
     let folder = tempfile::tempdir().unwrap();
     let mails = Ids::default();
@@ -271,7 +242,7 @@ async fn no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_r
     let mut cluster = Cluster::new(folder.path().join("first"), &relay);
     let peers = cluster.peers.join(",");
     let peers = ["--peers", &peers];
-    (0..3).for_each(|at| cluster.start(at, 1, &peers));
+    (0..3).for_each(|at| cluster.start(at, &peers));
     cluster.settle().await;
     Level::new(Arc::new(cluster.client())).put("mail/signature", "The boatyard").await.unwrap();
     let workers = Workers::start(&cluster, "before");
@@ -284,12 +255,7 @@ async fn no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_r
             fs::remove_dir_all(cluster.directory(leader)).unwrap();
         }
         workers.progress().await;
-        cluster.start(leader, 1, &peers);
-    }
-    for at in 0..3 {
-        cluster.settle().await;
-        cluster.start(at, 2, &peers);
-        workers.progress().await;
+        cluster.start(leader, &peers);
     }
     cluster.settle().await;
     let before_backup = workers.acknowledged.lock().clone();
@@ -303,13 +269,14 @@ async fn no_order_or_mail_is_lost_through_kills_a_replacement_an_upgrade_and_a_r
         cluster.kill(at);
         fs::remove_dir_all(cluster.directory(at)).unwrap();
     }
+    let storage = format!("file:{}", cluster.directory(0).display());
     let mut restore = Program::new(env!("CARGO_BIN_EXE_orders"));
-    assert!(restore.arg("restore").arg(backup).arg(cluster.directory(0)).status().unwrap().success());
+    assert!(restore.arg("restore").arg(backup).args(["--storage", &storage]).status().unwrap().success());
     let first = cluster.peers[0].clone();
-    cluster.start(0, 2, &[]);
-    (1..3).for_each(|at| cluster.start(at, 2, &["--join", &first]));
+    cluster.start(0, &[]);
+    (1..3).for_each(|at| cluster.start(at, &["--join", &first]));
     cluster.settle().await;
-    let old_worker = RemoteHandle::<Orders>::new(old_client, NAME).with_timeout(Duration::from_secs(1));
+    let old_worker = RemoteHandle::<Orders>::new(old_client, Orders::NAME).with_timeout(Duration::from_secs(1));
     let rejected = old_worker.propose(Command::Place { id: "old".to_owned(), item: String::new() }).await;
     assert!(matches!(rejected, Err(TypedError::ClusterChanged(_))), "{rejected:?}");
     let workers = Workers::start(&cluster, "after");
@@ -330,21 +297,21 @@ async fn every_order_counts_once_through_an_upgrade_from_0_1_4() {
     let folder = tempfile::tempdir().unwrap();
     let mails = Ids::default();
     let mut cluster = Cluster::new(folder.path().join("cluster"), &relay(mails.clone()).await);
-    let current = std::mem::replace(&mut cluster.program, released.clone());
+    cluster.released = Some(released.clone());
     let peers = cluster.peers.join(",");
     let peers = ["--peers", &peers];
-    (0..3).for_each(|at| cluster.start(at, 1, &peers));
+    (0..3).for_each(|at| cluster.start(at, &peers));
     cluster.settle().await;
     Level::new(Arc::new(cluster.client())).put("mail/signature", "The boatyard").await.unwrap();
     let mut workers = Workers::start(&cluster, "current");
     workers.add_program(&released, &cluster);
 
-    cluster.program = current;
+    cluster.released = None;
     // The second round starts each member from the state that it has adopted.
     for at in [0, 1, 2, 0, 1, 2] {
         workers.progress().await;
         workers.progress_of_program().await;
-        cluster.start(at, 1, &peers);
+        cluster.start(at, &peers);
         cluster.settle().await;
     }
     workers.progress_of_program().await;

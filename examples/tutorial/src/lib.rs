@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use coracle::{prelude::*, typed::LogTime};
+use coracle::prelude::*;
 use serde::{Deserialize, Serialize};
 
 /// Time that a customer has to confirm a seat.
@@ -10,52 +10,47 @@ pub const HOLD_TIME: Duration = Duration::from_secs(60);
 
 /// Every seat that is not free, by number.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Seats(BTreeMap<u8, Booking>);
+pub struct Seats {
+    bookings: BTreeMap<u8, Booking>,
+    holds: Timers<u8>,
+}
 
 /// A customer's claim on a seat.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Booking {
     /// The customer's name.
     pub customer: String,
-    /// When the hold expires, or `None` once the seat is sold.
-    pub deadline: Option<LogTime>,
+    /// Whether the customer has confirmed the seat.
+    pub is_sold: bool,
 }
 
-/// A request to change a seat, with the seat's number and the customer's name.
-#[derive(Serialize, Deserialize)]
-pub enum Command {
+#[coracle::machine(name = "seats")]
+impl Seats {
     /// Holds a free seat for [`HOLD_TIME`].
-    Hold(u8, String),
-    /// Buys a seat that the customer holds.
-    Confirm(u8, String),
-}
-
-impl TypedMachine for Seats {
-    type Command = Command;
-    type Reply = Result<(), String>;
-    type Query = u8;
-    type Answer = Option<Booking>;
-
-    fn apply(&mut self, command: Command, context: &mut ApplyContext) -> Result<(), String> {
-        match command {
-            Command::Hold(seat, _) if self.0.contains_key(&seat) => return Err(format!("seat {seat} is taken")),
-            Command::Hold(seat, customer) => {
-                let deadline = Some(context.wake_after(HOLD_TIME));
-                self.0.insert(seat, Booking { customer, deadline });
-            }
-            Command::Confirm(seat, customer) => match self.0.get_mut(&seat) {
-                Some(booking) if booking.customer == customer => booking.deadline = None,
-                _ => return Err(format!("{customer} does not hold seat {seat}")),
-            },
+    pub fn hold(&mut self, context: &mut ApplyContext, seat: u8, customer: String) -> Result<(), String> {
+        if self.bookings.contains_key(&seat) {
+            return Err(format!("seat {seat} is taken"));
         }
+        self.bookings.insert(seat, Booking { customer, is_sold: false });
+        self.holds.set(context, seat, HOLD_TIME);
         Ok(())
     }
 
-    fn wake(&mut self, context: &mut ApplyContext) {
-        self.0.retain(|_, booking| booking.deadline.is_none_or(|deadline| deadline > context.time()));
+    /// Buys a seat that the customer holds.
+    pub fn confirm(&mut self, seat: u8, customer: String) -> Result<(), String> {
+        let held = self.bookings.get_mut(&seat).filter(|booking| booking.customer == customer);
+        held.ok_or(format!("{customer} does not hold seat {seat}"))?.is_sold = true;
+        self.holds.cancel(&seat);
+        Ok(())
     }
 
-    fn query(&self, seat: u8) -> Option<Booking> {
-        self.0.get(&seat).cloned()
+    /// Returns a seat's booking, unless it is free.
+    pub fn booking(&self, seat: u8) -> Option<Booking> {
+        self.bookings.get(&seat).cloned()
+    }
+
+    #[timer(holds)]
+    fn release(&mut self, seat: u8) {
+        self.bookings.remove(&seat);
     }
 }

@@ -8,7 +8,7 @@ use axum::{
     routing::{get, post},
 };
 use coracle::prelude::*;
-use seats::{Booking, Command, Seats};
+use seats::{Booking, Seats, SeatsClient};
 use tokio::{net::TcpListener, signal::ctrl_c};
 
 #[tokio::main]
@@ -33,7 +33,7 @@ async fn main() -> anyhow::Result<()> {
         .route("/seats/{seat}/confirm", post(confirm))
         .route("/role", get(move || async move { format!("{}\n", observed.status().role) }))
         .layer(DefaultBodyLimit::max(100))
-        .with_state(node.typed::<Seats>()?);
+        .with_state(SeatsClient::new(node.typed()?));
     eprintln!("listening on http://{}", listener.local_addr()?);
     tokio::select! {
         served = axum::serve(listener, app) => served?,
@@ -44,27 +44,27 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-type Handle = State<TypedHandle<Seats>>;
+type Client = State<SeatsClient<TypedHandle<Seats>>>;
 type Response = Result<String, (StatusCode, String)>;
 
-async fn show(State(seats): Handle, Path(seat): Path<u8>) -> Response {
-    Ok(match seats.query(seat).await.map_err(unavailable)? {
+async fn show(State(seats): Client, Path(seat): Path<u8>) -> Response {
+    Ok(match seats.booking(seat).await.map_err(unavailable)? {
         None => "free\n".to_owned(),
-        Some(Booking { customer, deadline: Some(_) }) => format!("held by {customer}\n"),
-        Some(Booking { customer, deadline: None }) => format!("sold to {customer}\n"),
+        Some(Booking { customer, is_sold: false, .. }) => format!("held by {customer}\n"),
+        Some(Booking { customer, is_sold: true, .. }) => format!("sold to {customer}\n"),
     })
 }
 
-async fn hold(State(seats): Handle, Path(seat): Path<u8>, customer: String) -> Response {
-    propose(&seats, Command::Hold(seat, customer)).await
+async fn hold(State(seats): Client, Path(seat): Path<u8>, customer: String) -> Response {
+    respond(seats.hold(seat, customer).await)
 }
 
-async fn confirm(State(seats): Handle, Path(seat): Path<u8>, customer: String) -> Response {
-    propose(&seats, Command::Confirm(seat, customer)).await
+async fn confirm(State(seats): Client, Path(seat): Path<u8>, customer: String) -> Response {
+    respond(seats.confirm(seat, customer).await)
 }
 
-async fn propose(seats: &TypedHandle<Seats>, command: Command) -> Response {
-    match seats.propose(command).await.map_err(unavailable)? {
+fn respond(outcome: Result<Result<(), String>, TypedError>) -> Response {
+    match outcome.map_err(unavailable)? {
         Ok(()) => Ok("ok\n".to_owned()),
         Err(refusal) => Err((StatusCode::CONFLICT, format!("{refusal}\n"))),
     }

@@ -99,7 +99,7 @@ impl TestCluster {
         TestCluster::start_with(nodes, |_, builder| builder).await
     }
 
-    /// Like [`start`](TestCluster::start), but with the typed state machine that `machine` returns at each node's start.
+    /// Like [`start`](TestCluster::start), but with a typed state machine. `machine` runs at each node's start.
     pub async fn of<M>(nodes: usize, machine: impl Fn() -> M + Send + Sync + 'static) -> TestCluster
     where
         M: TypedMachine + Serialize + DeserializeOwned,

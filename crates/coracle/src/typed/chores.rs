@@ -109,7 +109,7 @@ async fn propose(node: &Group, link: &Link) -> Result<(), RequestError> {
     // first command of that version rules out a rollback. A downgrade cannot wait.
     if !matches!(chore, Command::Announce(_, version) if Some(version) < recorded) {
         catch_up(node).await?;
-        link.set_announcing(node.id());
+        link.set_announcing(node.id(), node.raft_status().applied_index);
         // A version may adopt random numbers.
         add_seed(node, link).await?;
     }
@@ -160,9 +160,9 @@ pub(crate) async fn catch_up(node: &Group) -> Result<(), RequestError> {
 /// `deadline`, which ends the wait for the members' versions.
 pub(super) async fn prepare(node: &Group, link: &Link, deadline: &OnceLock<Instant>) -> Result<(), RequestError> {
     catch_up(node).await?;
-    link.set_announcing(node.id());
+    link.set_announcing(node.id(), node.raft_status().applied_index);
     // Other replicas need this version to tell a field that they have removed from one that was added.
-    if let Some(announcement) = link.announcement(node.id()).filter(|it| !awaits_format(node, link, it)) {
+    while let Some(announcement) = link.announcement(node.id()).filter(|it| !awaits_format(node, link, it)) {
         add_seed(node, link).await?;
         propose_unchecked(node, announcement.encode()).await?;
         // A rejected announcement stops the replica, and this then fails.

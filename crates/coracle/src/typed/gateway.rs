@@ -217,28 +217,25 @@ impl Gateway {
         catch_up(self.0.node()).await.map_err(|error| self.error(FailedAttempt::from(error).ignoring_effect()))
     }
 
-    /// Continues a [started](Gateway::start_wait) wait until it reaches its goal, or the leader changes. Only an answer
-    /// that a poll does not return uses `memory`.
-    pub async fn wait(
+    /// Continues a [started](Gateway::start_wait) wait until it reaches its goal, or the leader changes. Returns `None`
+    /// if the answer is large or the query has failed; then [read](Gateway::read_awaited) it.
+    pub async fn wait(&self, author: Author, query: CheckedQuery, goal: Goal) -> Result<Option<Reached>> {
+        match self.0.wait(author.owner(), &query.0.into(), goal).await {
+            Woken::Reached(reached) => Ok(Some(reached)),
+            Woken::Unread => Ok(None),
+            Woken::Interrupted => Err(Error::Unavailable("the node's leader has changed".to_owned())),
+        }
+    }
+
+    /// Answers a query for a wait. Returns `None` if the wait continues.
+    pub async fn read_awaited(
         &self,
-        author: Author,
-        query: CheckedQuery,
+        query: &CheckedQuery,
         goal: Goal,
         memory: &mut impl ResponseMemory,
-    ) -> Result<std::result::Result<Reached, TypedError>> {
-        let query = Bytes::from(query.0);
-        loop {
-            match self.0.wait(author.owner(), &query, goal).await {
-                Woken::Reached(reached) => return Ok(Ok(reached)),
-                Woken::Interrupted => return Err(Error::Unavailable("the node's leader has changed".to_owned())),
-                Woken::Unread => {}
-            }
-            let response = Box::pin(self.read(Query::Ask(&query), Consistency::Stale, memory)).await?;
-            if let Some(outcome) = response.and_then(|response| goal.check(&response)).transpose() {
-                return Ok(outcome);
-            }
-            *memory = memory.empty();
-        }
+    ) -> Result<Option<std::result::Result<Reached, TypedError>>> {
+        let response = self.read(Query::Ask(&query.0), Consistency::Stale, memory).await?;
+        Ok(response.and_then(|response| goal.check(&response)).transpose())
     }
 
     /// Migrates the state to `own_version`, so that no older replica applies a command that this release has encoded.

@@ -66,6 +66,22 @@ release! { unmarked_argument:
     pub fn clear(&mut self, _keep: Option<usize>) { self.0.clear() }
 }
 
+release! { retyped:
+    pub fn push(&mut self, item: Option<String>) { self.0.extend(item) }
+    pub fn clear(&mut self) { self.0.clear() }
+}
+
+/// The release after `extended`'s additions have been retired and deleted again.
+mod pruned {
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    pub(super) struct List(Vec<String>);
+
+    #[coracle::machine(name = "list", version = 2)]
+    impl List {}
+}
+
+const _: () = assert!(<pruned::List as TypedMachine>::VERSION == 2);
+
 /// Starts the first release, with the item "a".
 async fn started() -> TestCluster {
     let cluster = TestCluster::of(3, first::List::default).await;
@@ -103,6 +119,16 @@ async fn c20_added_command_and_argument_wait_for_the_last_member() {
     deploy::<extended::List>(&cluster, &[2]).await;
     list.push("c".to_owned(), Some(2)).await.unwrap();
     assert_eq!(list.pop().await, Ok(Some("cc".to_owned())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn c20_node_that_is_rolled_back_blocks_the_new_commands_again() {
+    let cluster = started().await;
+    deploy::<extended::List>(&cluster, &[0, 1, 2]).await;
+    deploy::<first::List>(&cluster, &[2]).await;
+    let popped = extended::ListClient::new(cluster.handle()).pop().await;
+    assert!(matches!(popped, Err(TypedError::UnsupportedVersion { .. })), "{popped:?}");
+    first::ListClient::new(cluster.handle()).clear().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,6 +190,8 @@ where
 
 #[tokio::test(start_paused = true)]
 async fn c20_forgotten_attribute_stops_only_the_new_node() {
+    assert_stops::<retyped::List>(retyped::ListCommand::Push { item: None }, "another type for the argument `item`")
+        .await;
     assert_stops::<unmarked_command::List>(
         unmarked_command::ListCommand::Pop {},
         "`pop`; if it is new, add #[since(2)]",

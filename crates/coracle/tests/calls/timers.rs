@@ -43,9 +43,9 @@ impl Alarms {
     }
 
     #[timer(repeating)]
-    fn tick(&mut self, context: &mut ApplyContext, key: ()) {
+    fn tick(&mut self, context: &mut ApplyContext, (): ()) {
         self.ticks += 1;
-        self.repeating.set(context, key, Duration::from_secs(10));
+        self.repeating.set(context, (), Duration::from_secs(10));
     }
 }
 

@@ -76,6 +76,8 @@ impl Waiting {
 
     #[timer(leases)]
     fn without_key(&mut self) {}
+
+    fn wake(&mut self, context: &mut ApplyContext) {}
 }
 
 #[machine(name = "misplaced")]

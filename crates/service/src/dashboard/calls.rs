@@ -63,6 +63,10 @@ pub(super) async fn respond(
     if name.is_empty() {
         return Ok(with_type(JSON, printable(machine.checks.methods()) + "\n"));
     }
+    let full = |_| {
+        Error::Unavailable("too many waiting calls: they may take half of the port's connections; use gRPC".to_owned())
+    };
+    let _place = is_waiting(head).then(|| served.waiting_calls.try_acquire()).transpose().map_err(full)?;
     let account = &connection.peer.account;
     let announced = body.size_hint().upper().and_then(|len| usize::try_from(len).ok());
     let _memory = account.reserve(Purpose::Write, announced.unwrap_or(usize::MAX).min(BODY_BYTES_MAX)).await?;
@@ -80,7 +84,9 @@ pub(super) async fn respond(
     Ok(match machine.checks.call_json(client, &name, &arguments, is_waiting(head)).await {
         Ok(result) => {
             let result = Bytes::from(printable(result) + "\n");
-            with_type(JSON, Full::new(account.reservation(Purpose::Write).attach(result)))
+            let result = account.reservation(Purpose::Write).attach(result);
+            cpu::spend(result.len() * CHECK_COST).await;
+            with_type(JSON, Full::new(result))
         }
         Err(error) => text(status_of(&error), &error.to_string()),
     })

@@ -10,7 +10,7 @@ use coracle::BootstrapControl;
 use coracle_listener::{Slots, cpu::Scheduler};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{net::TcpListener, task::JoinSet, time::Instant};
+use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet, time::Instant};
 use tonic::codegen::http;
 
 use super::{calls, feed::Feed, host, login::Connection, respond::respond};
@@ -32,6 +32,7 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct HttpPort {
     served: Arc<OnceLock<Served>>,
     hides_keys: bool,
+    connections_max: usize,
     task: ServingTask,
 }
 
@@ -46,6 +47,8 @@ pub(super) struct Served {
     pub(super) hides_keys: bool,
     /// The state machine behind `/call`, if the application serves one.
     pub(super) typed: Option<Arc<ServedMachine>>,
+    /// Places for calls that wait. They may take half the connections, so that health checks still find one.
+    pub(super) waiting_calls: Semaphore,
 }
 
 impl HttpPort {
@@ -60,10 +63,11 @@ impl HttpPort {
         let served = Arc::new(OnceLock::new());
         let security = security.with_protocols(&[b"http/1.1"]);
         // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
-        let slots = Slots::new("HTTP", connections_max.min(CONNECTIONS_MAX), Duration::ZERO);
+        let connections_max = connections_max.min(CONNECTIONS_MAX);
+        let slots = Slots::new("HTTP", connections_max, Duration::ZERO);
         let task =
             ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), control.clone(), stop));
-        HttpPort { served, hides_keys, task }
+        HttpPort { served, hides_keys, connections_max, task }
     }
 
     /// Starts showing a node, and spawns the tasks that update the dashboard on `tasks`.
@@ -89,6 +93,7 @@ impl HttpPort {
             names,
             hides_keys,
             typed,
+            waiting_calls: Semaphore::new(self.connections_max / 2),
         });
         self.task
     }

@@ -9,6 +9,7 @@ use coracle::{
     testing::TestCluster,
     typed::RemoteHandle,
 };
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -252,4 +253,17 @@ async fn http_calls_a_hand_written_machine_with_whole_requests() {
     let server = Server::builder().http("127.0.0.1:0").typed::<Counter>().serve(&cluster.node(0)).await.unwrap();
     assert_eq!(post(&server, "command", JSON, r#"{"Add":{"amount":2}}"#).await, (200, "\"2\"".to_owned()));
     assert_eq!(post(&server, "query", JSON, "").await, (200, "2".to_owned()));
+}
+
+#[tokio::test]
+async fn c34_waiting_http_calls_leave_connections_for_health_checks() {
+    let cluster = TestCluster::of(1, Queue::default).await;
+    let builder = Server::builder().http("127.0.0.1:0").connections_max(16).typed::<Queue>();
+    let server = builder.serve(&cluster.node(0)).await.unwrap();
+    let mut waits: FuturesUnordered<_> = (0..9).map(|_| post(&server, "first?wait", JSON, "")).collect();
+    let refused = waits.next().await.unwrap();
+    assert!(refused.0 == 503 && refused.1.contains("too many waiting calls"), "{refused:?}");
+    assert_eq!(request(&server, "GET /health/live", "", "").await.0, 200);
+    assert_eq!(post(&server, "add", JSON, r#"{"job":{"text":""}}"#).await.0, 200);
+    assert_eq!(waits.map(|(status, _)| status).collect::<Vec<_>>().await, [200; 8]);
 }

@@ -9,7 +9,7 @@ use coracle::{
         typed::internal::{consistency_from_wire, key_from_wire, outcome_to_wire},
     },
     internal::{
-        Author, Goal, Reached, ResponseMemory,
+        Author, CheckedQuery, Goal, Reached, ResponseMemory,
         typed::{POLLED_BYTES_MAX, Seen},
     },
     level::{
@@ -231,31 +231,45 @@ impl<'a> Calls<'a> {
         Answered::new(outcome, memory)
     }
 
-    /// Waits for an answer of up to `bytes_max`, or a permit, in memory from [`reserve_wait`]. Calls `on_start` once the
-    /// node is known to be up to date. The caller ends the wait if the user [loses access](Caller::revoked).
+    async fn admit_wait(self, wait: &pb::TypedWait, goal: Goal) -> Result<(Admitted<'a>, CheckedQuery)> {
+        let admitted = self.admit(&wait.state_machine, wait.query.len()).await?;
+        if matches!(goal, Goal::Permit) {
+            admitted.check_session_use()?;
+        }
+        let query = admitted.decode(&wait.query, |user| self.machine.checks.query(user, &wait.query)).await?;
+        Ok((admitted, query))
+    }
+
+    /// Waits for an answer of up to `bytes_max`, or a permit, in memory from [`reserve_wait`]. Calls `on_start` once
+    /// the node is known to be up to date. The caller ends the wait if the user [loses access](Caller::revoked).
     pub(crate) async fn wait(self, wait: &pb::TypedWait, bytes_max: usize, on_start: impl FnOnce()) -> Result<Waited> {
-        let machine = self.machine;
-        let check = async || {
-            let admitted = self.admit(&wait.state_machine, wait.query.len()).await?;
-            let query = admitted.decode(&wait.query, |user| machine.checks.query(user, &wait.query)).await?;
-            Ok::<_, Error>((admitted, query))
-        };
-        // Boxing keeps an idle wait small.
-        let (author, query, mut memory) = Box::pin(async {
-            let (admitted, query) = check().await?;
-            machine.gateway.start_wait(&query).await?;
-            Ok::<_, Error>((admitted.author, query, admitted.empty_memory()))
-        })
-        .await?;
-        on_start();
+        let gateway = &self.machine.gateway;
         let goal = match wait.goal {
             Some(typed_wait::Goal::Permit(_)) => Goal::Permit,
             Some(typed_wait::Goal::After(typed_wait::Seen { index, hash })) => Goal::Change(Some(Seen { index, hash })),
             _ => Goal::Change(None),
         };
-        let reached = machine.gateway.wait(author, query, goal, &mut memory).await?;
-        // The user's roles, and what the application's rule allows, may have changed since.
-        Box::pin(check()).await?;
+        // Boxing keeps an idle wait small.
+        let (admitted, mut query) = Box::pin(self.admit_wait(wait, goal)).await?;
+        Box::pin(gateway.start_wait(&query)).await?;
+        let author = admitted.author;
+        drop(admitted);
+        on_start();
+        let (reached, memory) = loop {
+            let reached = gateway.wait(author, query, goal).await?;
+            // The user's roles may have changed since. A large answer also takes its turn like any other query.
+            let admitted;
+            (admitted, query) = Box::pin(self.admit_wait(wait, goal)).await?;
+            let mut memory = admitted.empty_memory();
+            let reached = match reached {
+                Some(reached) => Some(Ok(reached)),
+                None => Box::pin(gateway.read_awaited(&query, goal, &mut memory)).await?,
+            };
+            if let Some(reached) = reached {
+                break (reached, memory);
+            }
+        };
+        self.caller.user()?;
         let outcome = match reached {
             Ok(Reached::Permit(permit)) => return Ok(Waited::Granted(permit)),
             Ok(Reached::Answer(answer)) => within(answer, "answer", bytes_max).map_err(TypedError::Codec),

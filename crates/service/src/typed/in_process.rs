@@ -1,5 +1,5 @@
-//! A connection for clients that keep no sessions, such as those on the HTTP port. It sends what a `RemoteHandle` would,
-//! through the same checks.
+//! A connection for clients that keep no sessions, such as those on the HTTP port. It sends what a `RemoteHandle`
+//! would, through the same checks.
 
 use std::{collections::HashMap, marker::PhantomData, sync::Arc};
 

@@ -29,7 +29,7 @@ impl Ledger {
 
     /// Records a member's version and commands, unless they contradict another member's. Fails if they do, and this
     /// process has proposed them.
-    pub(super) fn describe(&mut self, node: NodeId, version: u32, signatures: &[u8]) -> Result<Bytes> {
+    pub(super) fn describe(&mut self, index: Index, node: NodeId, version: u32, signatures: &[u8]) -> Result<Bytes> {
         let Some(release) = Release::decode(version, signatures) else { return Ok(Response::Undecodable.encode()) };
         let conflict =
             self.status.described.iter().filter(|(member, _)| **member != node).find_map(|(member, theirs)| {
@@ -38,10 +38,12 @@ impl Ledger {
         let Some(conflict) = conflict.filter(|_| !probes::CONFLICTING_COMMANDS_ACCEPTED.is_on()) else {
             return Ok(self.announce(node, version, Some(signatures)));
         };
-        if self.link.announcer.get() == Some(&node) && self.link.signatures == signatures {
+        if self.link.announcer.get().is_some_and(|(own, after)| *own == node && *after < index)
+            && self.link.signatures == signatures
+        {
             let name = self.link.type_name();
             return Err(StorageError::Application(format!(
-                "this release of {name} cannot join the running ones: {conflict}; nothing is lost, and the other members are unaffected"
+                "this release of {name} contradicts the one that another member has last announced: {conflict}; nothing is lost"
             )));
         }
         Ok(Response::Undecodable.encode())

@@ -9,7 +9,7 @@ pub mod seats;
 #[test]
 fn release_1_keeps_its_bookings() {
     let seats = replay_fixture("tests/release-1.fixture", || Typed::new(Seats::default()));
-    let (sold, held) = (seats.query(7).unwrap(), seats.query(8).unwrap());
-    assert_eq!((sold.customer.as_str(), sold.deadline, sold.buyer), ("ada", None, None));
-    assert!(held.deadline.is_some());
+    let sold = seats.booking(7).unwrap();
+    assert_eq!((sold.customer.as_str(), sold.is_sold, sold.buyer), ("ada", true, None));
+    assert!(!seats.booking(8).unwrap().is_sold);
 }

@@ -9,9 +9,9 @@ mod table;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{NodeId, Role};
+use coracle_core::{NodeId, RejectReason, Role};
 use coracle_level::auth::UserId;
-use coracle_node::{Consistency, WeakGroup};
+use coracle_node::{Consistency, RequestError, WeakGroup};
 use coracle_typed::{
     Permit,
     internal::{Seen, count_in, decode_poll, encode_poll},
@@ -192,12 +192,18 @@ impl Task {
             // A follower may receive a command's reply before it applies the command.
             let is_behind = batch.is_recount && node.raft_status().role != Role::Leader;
             let consistency = if is_behind { Consistency::Linearizable } else { Consistency::Stale };
-            let response = node.query(encode_poll(batch.queries()), consistency).await.ok()?;
+            let response = node.query(encode_poll(batch.queries()), consistency).await;
             drop(node);
+            if response == Err(RequestError::Rejected(RejectReason::Busy)) {
+                // Restarting all waits would add to the overload.
+                self.waits.table.lock().finish_batch(batch, Vec::new(), start);
+                sleep(FAILURE_PAUSE).await;
+                continue;
+            }
             if probes::WAIT_SUBSCRIBED_LATE.is_on() {
                 changed.mark_unchanged();
             }
-            let (spent, results) = decode_poll(&response.data);
+            let (spent, results) = decode_poll(&response.ok()?.data);
             (!results.is_empty()).then_some(())?;
             self.waits.table.lock().finish_batch(batch, results, Instant::now());
             rested_at = rested_at.max(start) + SHARE_DIVISOR * (spent + POLL_OVERHEAD);

@@ -38,13 +38,23 @@ enum Kind {
     Changes,
 }
 
+struct Waiter {
+    user: Option<UserId>,
+    goal: Goal,
+    result: oneshot::Sender<Polled>,
+}
+
 /// The waiters that share a query.
 struct Group {
     /// Whether the waiters want permits, and the query.
     key: (bool, Bytes),
     /// The user who has begun to wait first.
     owner: Option<UserId>,
-    waiters: BTreeMap<u64, (Goal, oneshot::Sender<Polled>)>,
+    waiters: BTreeMap<u64, Waiter>,
+    /// The waiters for permits, by user. Users take turns, so that one cannot starve the others by hoarding permits.
+    by_user: BTreeSet<(Option<UserId>, u64)>,
+    /// The user who has received the last permit.
+    last_served: Option<UserId>,
     permits: BTreeSet<u64>,
     /// The latest answer's hash, and the first waiter that has not been compared with it.
     compared: Option<(u64, u64)>,
@@ -107,10 +117,19 @@ impl Table {
         let id = *self.by_key.entry(key.clone()).or_insert(waiter);
         let group = self.groups.entry(id).or_insert_with(|| {
             self.idle.insert(id);
-            Group { key, owner, waiters: BTreeMap::new(), permits: BTreeSet::new(), compared: None }
+            Group {
+                key,
+                owner,
+                waiters: BTreeMap::new(),
+                by_user: BTreeSet::new(),
+                last_served: None,
+                permits: BTreeSet::new(),
+                compared: None,
+            }
         });
         let (sender, receiver) = oneshot::channel();
-        group.waiters.insert(waiter, (goal, sender));
+        group.waiters.insert(waiter, Waiter { user: owner, goal, result: sender });
+        group.by_user.extend(group.key.0.then_some((owner, waiter)));
         self.make_due(id, Kind::FirstAnswers);
         (Place { group: id, waiter }, receiver)
     }
@@ -118,7 +137,7 @@ impl Table {
     /// Removes a waiter or closes its permit. Returns whether the query has to be counted again.
     pub(super) fn remove(&mut self, place: Place) -> bool {
         let Some(group) = self.groups.get_mut(&place.group) else { return false };
-        group.waiters.remove(&place.waiter);
+        group.take(place.waiter);
         let had_permit = !probes::PERMIT_NEVER_CLOSED.is_on() && group.permits.remove(&place.waiter);
         self.has_closed_permit |= had_permit;
         if group.waiters.is_empty() && group.permits.is_empty() {
@@ -205,16 +224,26 @@ impl Table {
 }
 
 impl Group {
-    /// Grants up to `count` permits to the oldest waiters, and returns those.
+    fn take(&mut self, id: u64) -> Option<Waiter> {
+        self.waiters.remove(&id).inspect(|waiter| _ = self.by_user.remove(&(waiter.user, id)))
+    }
+
+    fn wake(&mut self, id: u64, polled: &Polled) {
+        self.take(id).into_iter().for_each(|waiter| drop(waiter.result.send(polled.clone())));
+    }
+
+    /// Grants up to `count` permits, and returns their waiters.
     fn grant(&mut self, count: u64, too_late: u64, polled: &Polled) -> Vec<u64> {
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        let granted = self.waiters.extract_if(..too_late, |_, _| true).take(count).map(|(waiter, (_, sender))| {
-            let _ = sender.send(polled.clone());
-            waiter
-        });
-        let granted: Vec<u64> = granted.collect();
-        self.permits.extend(&granted);
         self.compared = None;
+        let mut granted = Vec::new();
+        while (granted.len() as u64) < count {
+            let later_users = self.by_user.range((Excluded((self.last_served, u64::MAX)), Unbounded));
+            let Some(&(user, id)) = later_users.chain(&self.by_user).find(|(_, id)| *id < too_late) else { break };
+            self.last_served = user;
+            self.permits.insert(id);
+            self.wake(id, polled);
+            granted.push(id);
+        }
         granted
     }
 
@@ -222,12 +251,55 @@ impl Group {
     fn compare(&mut self, too_late: u64, polled: &Polled) {
         let first = self.compared.filter(|(hash, _)| *hash == polled.seen.hash).map_or(0, |(_, first)| first);
         self.compared = Some((polled.seen.hash, too_late));
-        let is_news = |_: &u64, (goal, _): &mut (Goal, _)| match *goal {
+        let is_news = |(_, waiter): &(&u64, &Waiter)| match waiter.goal {
             Goal::Change(known) => polled.seen.follows(known),
             Goal::Permit => true,
         };
-        self.waiters
-            .extract_if(first..too_late, is_news)
-            .for_each(|(_, (_, sender))| drop(sender.send(polled.clone())));
+        let woken: Vec<u64> = self.waiters.range(first..too_late).filter(is_news).map(|(id, _)| *id).collect();
+        woken.into_iter().for_each(|id| self.wake(id, polled));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_typed::internal::Seen;
+
+    use super::*;
+
+    /// Answers the next batch with a count, and returns its queries.
+    fn poll(table: &mut Table, count: u8) -> Vec<Vec<u8>> {
+        let batch = table.take_batch().unwrap();
+        let queries: Vec<_> = batch.queries().map(<[u8]>::to_vec).collect();
+        let value = Bytes::from(vec![0x92, 1, count]);
+        let polled = Polled { seen: Seen::of(&value), value: Some(value) };
+        table.finish_batch(batch, vec![polled; queries.len()], Instant::now());
+        queries
+    }
+
+    #[test]
+    fn c42_user_who_hoards_permits_cannot_starve_another() {
+        let mut table = Table::default();
+        let query = Bytes::from("available");
+        let hoarded: Vec<_> = (0..100).map(|_| table.add(Some(UserId(1)), &query, Goal::Permit)).collect();
+        let (_, mut worker) = table.add(Some(UserId(2)), &query, Goal::Permit);
+        poll(&mut table, 1);
+        assert!(worker.try_recv().is_err() && table.remove(hoarded[0].0));
+        poll(&mut table, 1);
+        assert!(worker.try_recv().is_ok());
+    }
+
+    #[test]
+    fn c42_many_watches_hold_up_neither_a_worker_nor_another_user() {
+        let mut table = Table::default();
+        let mut add = |user, query: String, goal| table.add(Some(UserId(user)), &query.into(), goal);
+        let unchanged = Goal::Change(Some(Seen::of(&[0x92, 1, 0])));
+        let _many: Vec<_> = (0..1000).map(|key| add(1, key.to_string(), unchanged)).collect();
+        let _few = [add(1, "permit".to_owned(), Goal::Permit), add(2, "other".to_owned(), unchanged)];
+        while !table.lanes.is_empty() {
+            poll(&mut table, 0);
+        }
+        table.make_all_due();
+        let first = poll(&mut table, 0);
+        assert!(first.len() == BATCH_MAX && first.contains(&b"permit".to_vec()) && first.contains(&b"other".to_vec()));
     }
 }
