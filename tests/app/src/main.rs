@@ -1,6 +1,5 @@
 //! Two applications in one binary, which is `tally` if it is started under that name, and `notes` otherwise.
 
-#[expect(unreachable_pub, reason = "`pub` marks the commands and queries")]
 mod notes;
 mod tally;
 
