@@ -89,6 +89,7 @@ fn main() -> ExitCode {
     App::new(Queue::default).access(access).run()
 }
 
+#[cfg(test)]
 #[tokio::test(start_paused = true)]
 async fn lease_expires_despite_a_failover() -> Result<(), TypedError> {
     let cluster = coracle::testing::TestCluster::of(3, Queue::default).await;
