@@ -158,7 +158,11 @@ async fn restore(cluster: &mut Cluster, mut clients: Clients) {
     clients.start_producer(cluster, "second");
     clients.wait_for_more(clients.acknowledged.clone()).await;
     let restorable = clients.acknowledged.lock().clone();
-    let until = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(3));
+    let until = SystemTime::now() + Duration::from_secs(3);
+    wait_for("the time to pass", || (SystemTime::now() > until + Duration::from_secs(1)).ok_or_else(String::new)).await;
+    // Without a change, the users' archive would pass that time only minutes later.
+    cluster.run(SECOND, "user add latecomer --role admin --certificate --timeout 60s").unwrap();
+    let until = humantime::format_rfc3339_seconds(until);
     cluster.until(SECOND, &format!("restore archive --archive-key key --until {until} --storage file:restored0")).await;
     clients.check();
     clients.producers.shutdown().await;
@@ -167,6 +171,7 @@ async fn restore(cluster: &mut Cluster, mut clients: Clients) {
     let join = format!("--join {}", cluster.peers[0]);
     (0..3).for_each(|at| cluster.start(at, SECOND, "restored", if at == 0 { "" } else { &join }));
     cluster.settle().await;
+    assert!(!cluster.until(SECOND, "user list").await.contains("latecomer"));
     *clients.acknowledged.lock() = restorable;
     clients.start_producer(cluster, "third");
     clients.start_workers(cluster);
