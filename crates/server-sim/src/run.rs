@@ -18,7 +18,7 @@ use fastrand::Rng;
 use tokio::{runtime, sync::mpsc};
 
 use crate::{
-    bucket, bulk_writes,
+    application, bucket, bulk_writes,
     clients::{ADMIN, APPLICATION, Clients, READER, STRANGER, eventually},
     cluster::Cluster,
     diagnosis, efficiency,
@@ -113,9 +113,7 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         }
     });
     faults.cluster.wait_until_serving();
-    if shape.ends_with_restarts {
-        faults.restart_all()?;
-    }
+    restart_before_checks(&mut faults)?;
     if shape.replaces_wiped() {
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -163,6 +161,14 @@ fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: Pa
         }
     }
     trace::finish(0)
+}
+
+/// Restarts all nodes if the seed asks for that, or to release a format hold, for which new typed versions wait.
+fn restart_before_checks(faults: &mut Faults<'_>) -> Result<()> {
+    let shape = &faults.clients.shape;
+    let releases_hold = shape.holds_format && (shape.has_journal() || shape.has_notebook());
+    application::IS_HOLD_RELEASED.store(releases_hold, Ordering::Relaxed);
+    if shape.ends_with_restarts || releases_hold { faults.restart_all() } else { Ok(()) }
 }
 
 /// Runs `checks` while nodes are restarted, because damage may still be found, and end a node.

@@ -329,6 +329,8 @@ impl Shape {
             log_entries_max,
             clock_percents,
             wrong_clock: None,
+            // Releasing the hold takes restarts.
+            holds_format: false,
             ..self
         }
     }

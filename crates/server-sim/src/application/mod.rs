@@ -12,7 +12,10 @@ use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -47,6 +50,9 @@ pub(crate) const GROUPS: [u64; 3] = [STEADY, REJOINED, DELETED];
 
 /// Time that the application waits for its peers. It is below the clients' timeouts.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether processes start without their format hold from now on.
+pub(crate) static IS_HOLD_RELEASED: AtomicBool = AtomicBool::new(false);
 
 /// A request, and the group that it is for.
 #[derive(Deserialize, Serialize)]
@@ -106,8 +112,8 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let storage = shape.store(*host).url(&disk.join("groups"));
     let builder = addresses.own.iter().fold(Groups::builder(), GroupsBuilder::address).insecure_plaintext_peers(true);
     let builder = builder.storage(storage).balance_leaders(true);
-    // Until a host restarts after its upgrade, it keeps the groups from using runs.
-    let is_held = shape.holds_format && !journal::UPGRADED.lock().contains(host);
+    // Until a host restarts after its upgrade, it keeps the groups from using runs and new versions.
+    let is_held = shape.holds_format && !IS_HOLD_RELEASED.load(Relaxed) && !journal::UPGRADED.lock().contains(host);
     let builder = if is_held { builder.hold_format(ClusterFormat::V0_1_4.number()) } else { builder };
     let groups = if *is_embedded { builder } else { builder.runtime(Handle::current()) }.open().await?;
     let (failures, mut failed) = mpsc::unbounded_channel();
