@@ -55,7 +55,9 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         }
         redis::WATCHED_KEYS_IGNORED => runs(Name::History),
         redis::DEADLINE_FROM_ESTIMATE => shape.ends_with_restarts && shape.has_exact_clocks() && runs(Name::Expiry),
-        replica::LEADER_CLOCK_TRUSTED => shape.wrong_clock.is_some() && runs(Name::Expiry),
+        replica::LEADER_CLOCK_TRUSTED => {
+            shape.wrong_clock.is_some() && (runs(Name::Expiry) || runs(Name::Jobs) && shape.has_mostly_right_clocks())
+        }
         replica::OUTAGE_COUNTED_LATE => shape.has_mostly_right_clocks() && runs(Name::Expiry),
         level::CLAIMS_IGNORED => runs(Name::Collections),
         redis::POP_OUTLIVES_CLIENT => runs(Name::Queue),
@@ -80,6 +82,11 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         toolkit::RUN_REPLIES_SHIFTED => runs(Name::Journal) && !shape.holds_format,
         toolkit::RUN_RENUMBERED => runs(Name::Journal) && !shape.holds_format && shape.sync_time_max > millis(2),
         typed::REPEATED_RUN_IN_FEED => runs(Name::Journal) && !shape.holds_format && loses_responses,
+        toolkit::WAIT_SUBSCRIBED_LATE
+        | toolkit::PERMIT_NEVER_CLOSED
+        | typed::SNAPSHOT_WAKES_NO_WAITER
+        | typed::TIMER_BACKLOG_FORGOTTEN
+        | typed::CONFLICTING_COMMANDS_ACCEPTED => runs(Name::Jobs) && !shape.has_crowds,
         node::LEADER_TASK_STARTS_EARLY => (restarts_all || has(Fault::Kill)) && runs(Name::Service),
         archive::FAILED_SEGMENT_SKIPPED => shape.store_faults.contains(&StoreFault::Outage) && !shape.damages_archive(),
         archive::PRUNED_WITHIN_WINDOW => runs(Name::Archive),

@@ -14,9 +14,8 @@ use crate::{
     node::{self, Arguments, Control, DATA, StartMode, grpc_address},
     os::{self, Disk, Host, ProcessId},
     restore,
-    shape::{IN_APPLICATION, Shape, Store, millis, pick},
+    shape::{IN_APPLICATION, IN_SERVICE, Shape, Store, millis, pick},
     trace::{count, note},
-    workloads::Name,
 };
 
 const PEER_PORT: u16 = 9490;
@@ -187,7 +186,7 @@ impl Cluster {
     /// Destroys all disks, restores a backup on one machine, and lets the others join. No application runs afterwards.
     pub(crate) fn restore(&mut self, backup: &Bytes) -> Result<()> {
         let hosts = 1..=self.shape.nodes;
-        self.shape.workloads.retain(|name| !IN_APPLICATION.contains(name) && *name != Name::Service);
+        self.shape.workloads.retain(|name| !IN_APPLICATION.contains(name) && !IN_SERVICE.contains(name));
         for host in hosts.clone() {
             self.kill(host);
             let mode = self.joining_mode();

@@ -53,15 +53,15 @@ pub(crate) fn run(seed: u64, profile: Profile, bug: Option<Probe>, folder: PathB
     let network = Arc::new(Network::new(shape.clone(), rng.fork()));
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.spawn(network.clone().run(dialed));
-    let clients = Clients { runtime: runtime.handle().clone(), shape };
-    let scenario = move || or_violation(scenario(clients, network, probes, folder, rng));
+    let clients = Clients { runtime: runtime.handle().clone(), network, shape };
+    let scenario = move || or_violation(scenario(clients, probes, folder, rng));
     thread::Builder::new().stack_size(8 << 20).spawn(scenario)?;
     sleep(TIME_MAX);
     violation("the seed timed out")
 }
 
-fn scenario(clients: Clients, network: Arc<Network>, probes: &Probes, folder: PathBuf, mut rng: Rng) -> Result<()> {
-    let shape = clients.shape.clone();
+fn scenario(clients: Clients, probes: &Probes, folder: PathBuf, mut rng: Rng) -> Result<()> {
+    let Clients { network, shape, .. } = clients.clone();
     if shape.has_encrypted_archive {
         let keys = Keys::create(tempfile::tempdir()?.path().join("key"))?;
         bucket::KEYS.get_or_init(|| keys);

@@ -14,6 +14,8 @@ use crate::{
 
 /// The workloads that use the embedded application.
 pub(crate) const IN_APPLICATION: [Name; 3] = [Name::Ledgers, Name::Journal, Name::Deploys];
+/// The workloads that use the service.
+pub(crate) const IN_SERVICE: [Name; 2] = [Name::Service, Name::Jobs];
 
 /// Conditions beyond the usual faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -129,6 +131,8 @@ pub(crate) struct Shape {
     pub(crate) has_external_state: bool,
     /// Whether the application's deploys include releases that would drop data.
     pub(crate) has_wrong_releases: bool,
+    /// Whether the job queue has very many timers that are due together, and very many idle workers.
+    pub(crate) has_crowds: bool,
     pub(crate) has_encrypted_archive: bool,
     pub(crate) store_faults: Vec<StoreFault>,
     pub(crate) faults: Vec<Fault>,
@@ -197,6 +201,7 @@ impl Shape {
             holds_format: seed % 5 == 3,
             has_external_state: seed.is_multiple_of(2),
             has_wrong_releases: seed.is_multiple_of(2),
+            has_crowds: seed.is_multiple_of(15),
             has_encrypted_archive: false,
             store_faults: Vec::new(),
             faults: Vec::new(),
@@ -396,7 +401,11 @@ impl Shape {
     }
 
     pub(crate) fn has_service(&self) -> bool {
-        self.workloads.contains(&Name::Service)
+        self.workloads.iter().any(|name| IN_SERVICE.contains(name))
+    }
+
+    pub(crate) fn has_jobs(&self) -> bool {
+        self.workloads.contains(&Name::Jobs)
     }
 
     pub(crate) fn has_archive(&self) -> bool {

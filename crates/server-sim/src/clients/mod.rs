@@ -17,6 +17,7 @@ pub(crate) use self::{
     redis::{Redis, Reply},
 };
 use crate::{
+    network::Network,
     node::grpc_address,
     os::{self, Host},
     shape::{Shape, millis},
@@ -26,7 +27,7 @@ use crate::{
 /// Time within which everything must work again once the faults have stopped.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct User(pub(crate) &'static str);
 
 pub(crate) const ADMIN: User = User("admin");
@@ -95,6 +96,7 @@ impl From<Error> for Failure {
 #[derive(Clone)]
 pub(crate) struct Clients {
     pub(crate) runtime: Handle,
+    pub(crate) network: Arc<Network>,
     pub(crate) shape: Shape,
 }
 

@@ -1,8 +1,10 @@
-//! A service with a typed journal and the key-value store in one node, as the guide to services describes.
+//! A service with a typed state machine and the key-value store in one node, as the guide to services describes.
 //!
-//! It runs in a node's process, with its own storage and ports. Its second release adds the store.
+//! It runs in a node's process, with its own storage and ports. The state machine is either a job queue or a journal,
+//! whose second release adds the store.
 
 mod external;
+pub(crate) mod jobs;
 mod leading;
 
 use std::{
@@ -10,22 +12,22 @@ use std::{
     convert::Infallible,
     future::pending,
     net::{Ipv4Addr, SocketAddrV4},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle::{
     BuildError, Builder, JoinRefusal, Node, NodeRole, Recovery, StartError, StopReason, StoreOptions,
     client::{Client, ClientOptions, Credentials},
     level::store::{Limits, SessionLimits},
-    typed::{Protocol, Typed, TypedExternal},
+    typed::{Index, Protocol, Typed, TypedExternal},
 };
 use coracle_service::{Server, TypedAccess};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::sleep};
 
-use self::external::StoredJournal;
+use self::{external::StoredJournal, jobs::Unmarked};
 use crate::{
     application::journal::{Entry, FirstJournal, Journal, SecondJournal},
     clients::{ADMIN, APPLICATION, User},
@@ -35,10 +37,14 @@ use crate::{
     trace::{count, note},
 };
 
-/// The state machine's name.
+/// The journal's name.
 pub(crate) const NAME: &str = "journal";
-/// So few that workers evict each other's sessions.
+/// So few that the journal's workers evict each other's sessions.
 const SESSIONS_MAX: u32 = 6;
+/// An index so far ahead of the clock that all restores beyond it start at the same index.
+const FAR_INDEX: Index = Index(7_000_000_000_000_000);
+/// Enough for a crowd of waits.
+const CLIENT_MEMORY_BYTES: u64 = 1 << 30;
 
 /// The installation on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +52,8 @@ pub(crate) enum Release {
     #[default]
     First,
     Second,
+    /// A third release of the job queue, which lacks an attribute.
+    Unmarked(Unmarked),
     /// The second release, on a restored copy of this backup.
     Restored(Bytes),
     Uninstalled,
@@ -84,9 +92,10 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
         let release = installed(host);
         let service = Service { arguments, release: &release };
         match release {
-            Release::First => service.run::<FirstJournal>().await?,
-            Release::Second | Release::Restored(_) => service.run::<SecondJournal>().await?,
             Release::Uninstalled => pending().await,
+            _ if arguments.shape.has_jobs() => Box::pin(service.run_jobs()).await?,
+            Release::First => service.run_journal::<FirstJournal>().await?,
+            _ => service.run_journal::<SecondJournal>().await?,
         }
     }
 }
@@ -98,22 +107,34 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
-    /// Runs until another release is installed.
-    async fn run<J: Journal>(&self) -> Result<()> {
-        let Arguments { disk, shape, host, .. } = self.arguments;
-        let name = if matches!(self.release, Release::Restored(_)) { "restored-service" } else { "service" };
+    fn directory(&self) -> PathBuf {
+        let is_restored = matches!(self.release, Release::Restored(_));
+        self.arguments.disk.join(if is_restored { "restored-service" } else { "service" })
+    }
+
+    /// Restores the release's backup, if it has one, and returns the storage URL.
+    fn prepare_storage(&self) -> Result<String> {
+        let Arguments { shape, host, .. } = self.arguments;
         // A deploy restarts only the service, and no operator would replace its member.
         let store = Some(shape.store(*host)).filter(|store| *store != Store::Memory).unwrap_or(Store::File);
-        let storage = store.url(&disk.join(name));
+        let storage = store.url(&self.directory());
         if let Release::Restored(backup) = self.release {
-            Recovery::open(&storage.parse()?, &StoreOptions::default())?.restore(1, &backup[..])?;
+            let recovery = Recovery::open(&storage.parse()?, &StoreOptions::default())?;
+            recovery.skip_past(if shape.has_jobs() { FAR_INDEX } else { Index::ZERO }).restore(1, &backup[..])?;
         }
-        let state = disk.join(format!("{name}-state"));
-        if shape.has_external_state {
-            self.serve::<TypedExternal<StoredJournal<J>>>(async || self.external::<J>(&storage, &state).await).await
+        Ok(storage)
+    }
+
+    /// Runs the journal until another release is installed.
+    async fn run_journal<J: Journal>(&self) -> Result<()> {
+        let storage = self.prepare_storage()?;
+        let state = self.directory().with_extension("state");
+        if self.arguments.shape.has_external_state {
+            let builder = async || self.external::<J>(&storage, &state).await;
+            self.serve_journal::<TypedExternal<StoredJournal<J>>>(builder).await
         } else {
             let machine = || Typed::new(J::default()).compare_exactly();
-            self.serve::<J>(async || Ok(self.builder(&storage).state_machine(machine()))).await
+            self.serve_journal::<J>(async || Ok(self.builder(&storage).state_machine(machine()))).await
         }
     }
 
@@ -122,15 +143,27 @@ impl Service<'_> {
         Ok(self.builder(storage).state_machine(machine.compare_exactly()))
     }
 
-    async fn serve<M: Protocol<Query = (), Answer = Vec<Entry>>>(
+    async fn serve_journal<M: Protocol<Query = (), Answer = Vec<Entry>>>(
         &self,
         builder: impl AsyncFn() -> Result<Builder>,
     ) -> Result<()> {
-        let host = self.arguments.host;
         let access = TypedAccess::<M>::default()
             .commands(|user, _| user == APPLICATION.0)
             .queries(|user, ()| user == APPLICATION.0);
-        let listeners = Server::builder().grpc(address(host)).connections_max(256).typed_with(access).bind().await?;
+        let sessions = SessionLimits { sessions_max: SESSIONS_MAX, ..SessionLimits::default() };
+        let builder = async || Ok(builder().await?.state_machine_name(NAME).limits(Limits::default(), sessions));
+        self.serve(access, builder, leading::check_tasks::<M>).await
+    }
+
+    /// Serves clients and runs the application's `tasks`, until the node stops or another release is installed.
+    async fn serve<M: Protocol>(
+        &self,
+        access: TypedAccess<M>,
+        builder: impl AsyncFn() -> Result<Builder>,
+        tasks: impl AsyncFnOnce(&Node) -> StopReason,
+    ) -> Result<()> {
+        let server = Server::builder().grpc(address(self.arguments.host)).connections_max(256);
+        let listeners = server.client_memory(CLIENT_MEMORY_BYTES).typed_with(access).bind().await?;
         let node = loop {
             match listeners.configure(builder().await?).build().await {
                 Err(BuildError::Start(StartError::NotTakenIn(JoinRefusal::Wiped { member }))) => {
@@ -147,21 +180,22 @@ impl Service<'_> {
             }
         };
         let server = listeners.serve(&node).await?;
-        let replaced = async {
-            while installed(host) == *self.release {
-                sleep(millis(200)).await;
-            }
-        };
-        tokio::select! {
-            () = replaced => {}
+        let stopped = tokio::select! {
+            () = self.wait_until_replaced() => None,
             // The invitation may have arrived, but not the membership change.
             never = self.add_while(|| node.status().role() == Some(NodeRole::Joining)) => match never {},
-            reason = leading::check_tasks::<M>(&node) => bail!("the service has stopped: {reason}"),
-        }
-        let reason = node.shutdown().await;
+            reason = tasks(&node) => Some(reason),
+        };
+        let reason = stopped.unwrap_or(node.shutdown().await);
         server.shutdown().await;
         ensure!(reason == StopReason::Shutdown, "the service has stopped: {reason}");
         Ok(())
+    }
+
+    async fn wait_until_replaced(&self) {
+        while installed(self.arguments.host) == *self.release {
+            sleep(millis(200)).await;
+        }
     }
 
     fn builder(&self, storage: &str) -> Builder {
@@ -172,9 +206,7 @@ impl Service<'_> {
             .storage(storage)
             .store_options(StoreOptions::default().memory_budget(shape.memory_bytes))
             .heartbeat_interval(shape.heartbeat_interval)
-            .state_machine_name(NAME)
-            .key_value_store(*self.release != Release::First)
-            .limits(Limits::default(), SessionLimits { sessions_max: SESSIONS_MAX, ..SessionLimits::default() })
+            .key_value_store(shape.has_jobs() || *self.release != Release::First)
             .options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (24, 12));
         let builder = match (self.release, mode) {
             (Release::Restored(_), _) => builder,

@@ -10,6 +10,7 @@ mod counters;
 mod deploys;
 mod expiry;
 pub(crate) mod history;
+mod jobs;
 mod journal;
 mod ledgers;
 mod lines;
@@ -92,6 +93,7 @@ pub(crate) enum Name {
     Service,
     Archive,
     Deploys,
+    Jobs,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -106,11 +108,13 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         // A restore creates another cluster.
         Restores if shape.replaces_wiped() => false,
         // A swap waits until every replica runs.
-        Deploys if shape.replaces_wiped() => false,
+        Deploys | Jobs if shape.replaces_wiped() => false,
+        // Its checks would take half of a seed's time limit.
+        Jobs if shape.sync_time_max > millis(500) => false,
         Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
-        Ledgers | Journal | Service | Deploys if !shape.has_small_limits || shape.has_scarce_disks() => false,
+        Ledgers | Journal | Service | Deploys | Jobs if !shape.has_small_limits || shape.has_scarce_disks() => false,
         // It needs short intervals and room for snapshots, which would count as a steady cluster's waste.
         Archive if !shape.has_small_limits || shape.profile == Profile::TinyDisks || shape.is_steady => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
@@ -121,14 +125,19 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         // Its seeds are longer, so it does not favor those with many workloads.
         Archive => rng.u8(..12) == 0,
         // They start more nodes.
-        Journal | Restores | Service | Deploys => rng.u8(..150) < percent,
+        Journal | Restores | Service | Deploys | Jobs => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         // These notice races, which need many seeds.
         History => rng.u8(..100) < 70 || main == History,
         Values | Watches | Messages | Ranges | Collections => rng.u8(..100) < percent.max(35) || *name == main,
         name => rng.u8(..100) < percent || *name == main,
     };
-    Name::value_variants().iter().copied().filter(is_chosen).collect()
+    let mut names: Vec<Name> = Name::value_variants().iter().copied().filter(is_chosen).collect();
+    // A process runs only one service.
+    if names.contains(&Service) {
+        names.retain(|name| *name != Jobs);
+    }
+    names
 }
 
 /// The number of consecutive busy seeds that together run all of their workloads.
@@ -173,6 +182,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Service => Box::new(service::Service::open(clients, rng)),
         Name::Archive => Box::<archive::Archived>::default(),
         Name::Deploys => Box::new(deploys::Deploys::open(clients)),
+        Name::Jobs => Box::new(jobs::Jobs::open(clients)),
         Name::Space => Box::new(space::Space),
     })
 }

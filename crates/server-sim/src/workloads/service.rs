@@ -120,25 +120,16 @@ impl Service {
         service
     }
 
-    /// Installs the second release on one host after the other, and then adds the users.
+    /// Installs the second release, and then adds the users.
     fn deploy(&self, clients: &Clients, rng: &mut Rng) {
         if self.is_deployed.load(Relaxed) {
             return;
         }
-        let mut hosts: Vec<Host> = (1..=clients.shape.nodes).collect();
-        rng.shuffle(&mut hosts);
-        for host in hosts {
-            sleep(up_to(rng, clients.shape.duration / u32::from(clients.shape.nodes)));
-            service::install(host, Release::Second);
-        }
+        roll_out(clients, rng);
         eventually("the service has its store", || self.increment(clients, 1));
         let users = [(ADMIN, "admin"), (APPLICATION, "write"), (STRANGER, "write")];
         for (user, right) in users.into_iter().filter(|_| gets_users(clients)) {
-            let roles = Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.into(), ..Default::default() }] });
-            let request =
-                pb::SetUserRequest { name: user.0.into(), roles, token: Some(user.secret()), ..Default::default() };
-            let add = || Ok(clients.block_on(connect(clients, Some(ADMIN), None).set_user(request.clone()))?);
-            eventually("a user is added to the service", add);
+            add_user(clients, user, right);
         }
         compare_replicas(clients);
         self.is_deployed.store(true, Relaxed);
@@ -317,20 +308,44 @@ impl Service {
         eventually("a worker has a session", || {
             Ok(self.propose(clients, &old, &Command::Append(format!("before/{:?}", os::now())))?)
         });
-        let backup = eventually("the service is backed up", || clients.block_on(download(clients)));
-        (1..=clients.shape.nodes).for_each(|host| service::install(host, Release::Uninstalled));
-        service::install(host, Release::Restored(backup.into()));
-        let admin = || connect(clients, Some(ADMIN), Some(host));
-        eventually("the service is restored", || {
-            let status = clients.block_on(admin().status(&service::address(host).to_string()))?;
-            ensure!(status.members.len() == 1, "the old cluster is still running");
-            Ok(())
-        });
+        restore_on(clients, &[host]);
         eventually("the restored service is written and read", || self.write_and_read(clients, host));
         if clients.block_on(old.with_timeout(millis(2000)).propose(Command::Append("after".to_owned()))).is_ok() {
             violation("the restored service has accepted a worker of the old cluster");
         }
         count("services restored");
+    }
+}
+
+/// Installs the second release on one host after the other.
+pub(super) fn roll_out(clients: &Clients, rng: &mut Rng) {
+    let mut hosts: Vec<Host> = (1..=clients.shape.nodes).collect();
+    rng.shuffle(&mut hosts);
+    for host in hosts {
+        sleep(up_to(rng, clients.shape.duration / u32::from(clients.shape.nodes)));
+        service::install(host, Release::Second);
+    }
+}
+
+pub(super) fn add_user(clients: &Clients, user: User, right: &str) {
+    let roles = Some(pb::UserRoles { roles: vec![pb::UserRole { right: right.into(), ..Default::default() }] });
+    let request = pb::SetUserRequest { name: user.0.into(), roles, token: Some(user.secret()), ..Default::default() };
+    let add = || Ok(clients.block_on(connect(clients, Some(ADMIN), None).set_user(request.clone()))?);
+    eventually("a user is added to the service", add);
+}
+
+/// Takes a backup, stops the service, and restores the backup as a cluster of its own on each of `hosts`.
+pub(super) fn restore_on(clients: &Clients, hosts: &[Host]) {
+    let backup = Bytes::from(eventually("the service is backed up", || clients.block_on(download(clients))));
+    (1..=clients.shape.nodes).for_each(|host| service::install(host, Release::Uninstalled));
+    hosts.iter().for_each(|host| service::install(*host, Release::Restored(backup.clone())));
+    for host in hosts {
+        eventually("the service is restored", || {
+            let admin = connect(clients, Some(ADMIN), Some(*host));
+            let status = clients.block_on(admin.status(&service::address(*host).to_string()))?;
+            ensure!(status.members.len() == 1, "the old cluster is still running");
+            Ok(())
+        });
     }
 }
 
@@ -367,7 +382,7 @@ async fn send_queries(host: Host) -> Result<Streaming<pb::TypedPipelineResponse>
 }
 
 /// Returns a client that starts at `host`, or at any node.
-fn connect(clients: &Clients, user: Option<User>, host: Option<Host>) -> client::Client {
+pub(super) fn connect(clients: &Clients, user: Option<User>, host: Option<Host>) -> client::Client {
     connect_with(clients, user, host, ClientOptions::default().with_deadline(millis(5000)))
 }
 
@@ -400,7 +415,7 @@ async fn download(clients: &Clients) -> Result<Vec<u8>> {
 }
 
 /// Waits until both groups have one voter per host, and their replicas agree.
-fn compare_replicas(clients: &Clients) {
+pub(super) fn compare_replicas(clients: &Clients) {
     let nodes = usize::from(clients.shape.nodes);
     eventually("the service's replicas are compared", || {
         let admin = connect(clients, Some(ADMIN), None);
