@@ -106,25 +106,28 @@ struct Output {
 struct Line<'a> {
     output: &'a Output,
     priority: Priority,
+    /// Whether the line may suggest a command. Audit lines and the application's lines must stay as they are.
+    has_advice: bool,
 }
 
 impl<'a> MakeWriter<'a> for Output {
     type Writer = Line<'a>;
 
     fn make_writer(&'a self) -> Line<'a> {
-        Line { output: self, priority: Priority::Ordinary }
+        Line { output: self, priority: Priority::Ordinary, has_advice: false }
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> Line<'a> {
-        let priority = if event.target() == AUDIT_TARGET { Priority::Audit } else { Priority::Ordinary };
-        Line { output: self, priority }
+        let is_audit = event.target() == AUDIT_TARGET;
+        let priority = if is_audit { Priority::Audit } else { Priority::Ordinary };
+        Line { output: self, priority, has_advice: !is_audit && event.target().starts_with("coracle") }
     }
 }
 
 impl Write for Line<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let line = String::from_utf8_lossy(bytes);
-        let line = program::rename(&line);
+        let line = if self.has_advice { program::rename(&line) } else { line.clone() };
         let line = match &self.output.json_end {
             Some(end) => text::printable(line.replace("}\n", end)),
             None => line.into_owned(),

@@ -130,7 +130,11 @@ impl StoppedNode {
     ) -> Result<StoppedNode, RecoveryError> {
         let opened = OpenedStore::open(url, &StoreOptions::default())?;
         let typed = Some(opened.check_typed(name)?);
-        Link::of(&mut *machine).inspect(|link| link.set_recovering());
+        if let Some(link) = Link::of(&mut *machine) {
+            link.set_recovering();
+            // A replica that the majority has contradicted must not pass for the cluster's state (C29).
+            link.comparisons().attach(opened.identity.node, 0);
+        }
         let node = opened.load(GROUP, machine)?;
         let has_store = opened.store.log().recover(store_group(GROUP), 0)?.last_index > Index::ZERO;
         let beside = has_store.then(|| opened.load_key_values(store_group(GROUP)).map(Box::new)).transpose()?;

@@ -112,7 +112,7 @@ fn reading_a_stopped_node_applies_nothing_to_its_external_state() {
     stop(&node);
     fs::write(&file, &earlier).unwrap();
     site.fails("backup stopped.backup --from tally-data", 78, "lacks the last log entries");
-    assert!(site.ok("doctor").ends_with("no problems found"));
+    site.fails("doctor", 0, "it was not checked");
     assert_eq!(fs::read(&file).unwrap(), earlier);
 }
 

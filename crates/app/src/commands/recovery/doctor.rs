@@ -158,7 +158,10 @@ fn examine(
     let store = store_beside(node).map(|store| examine(store, GroupId(group.0 + 1), url, path)).transpose()?;
     let data = match node.backup().and_then(|backup| read(backup, None, |_| Ok(()))) {
         // Only a start may apply the log to an external state.
-        Err(RecoveryError::Unapplied { .. }) => Ok(None),
+        Err(RecoveryError::Unapplied { .. }) => {
+            out::message("warning: the external state is behind its log, so it was not checked");
+            Ok(None)
+        }
         data => data.map(|contents| contents.key_values),
     };
     let mut found = problems(&Known { node, group, url, path }, data.as_ref().err())?;

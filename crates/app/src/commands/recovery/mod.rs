@@ -160,7 +160,9 @@ impl From<RecoveryError> for Failure {
                 "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
             ),
             RecoveryError::StoreMissing { .. } => Failure::new(Code::Damaged, text)
-                .hint("To continue without any keys or users, run `coracle recover` with --accept-data-loss."),
+                .hint("Use another node's data if you can. To create a cluster without any keys or users, run `coracle recover` with --accept-data-loss."),
+            RecoveryError::Unapplied { .. } => Failure::new(Code::Configuration, text)
+                .hint("Without a quorum, copy the directory and run `coracle recover`."),
             RecoveryError::DamagedLog { .. } | RecoveryError::LostWrites { .. } => Failure::new(Code::Damaged, text),
             RecoveryError::NotReplaced { storage, .. } => {
                 let storage = quote(&storage);

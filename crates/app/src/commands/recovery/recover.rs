@@ -9,11 +9,12 @@ use std::{
 
 use clap::Args;
 use coracle::{
-    Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode, StorageUrl, StoreOptions,
+    BuildError, Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode, StorageUrl, StoreOptions,
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
-    internal::{DirectorySwap, StoredData},
+    internal::{DirectorySwap, StoredData, store_beside},
     level::{Error, Revision, machine::BackupSummary},
+    storage::StorageError,
 };
 use serde_json::json;
 use tokio::time::sleep;
@@ -137,14 +138,19 @@ async fn recover_application(
         let is_recovering = StoredData::open(&opened, machine.name)?.is_recovering()?;
         Ok((!is_recovering).then(|| open_node(&opened)).transpose()?)
     });
+    let accepts_data_loss = args.loss.accept_data_loss;
     let approved = match node.await? {
-        Some(node) => Some(approve(cluster, args, node, &url).await?),
+        Some(mut node) => {
+            if accepts_data_loss && store_beside(&mut node).is_none() {
+                out::message("warning: this node has no key-value store, so the new cluster will have no users");
+            }
+            Some(approve(cluster, args, node, &url).await?)
+        }
         None => None,
     };
     let (node, peers) = approved.unzip();
-    let accepts_data_loss = args.loss.accept_data_loss || node.as_ref().is_some_and(|node| node.check_log().is_err());
     let recovered = blocking(move || {
-        drop(node);
+        node.map(|node| rehearse(node, accepts_data_loss)).transpose()?;
         let opened = machine_of(machine, &url)?;
         // The node checks the storage's durability when it starts.
         let recovery = Recovery::open(&url, &StoreOptions::default().allow_weaker_durability(true))?;
@@ -162,6 +168,19 @@ async fn recover_application(
          To add more nodes, start each with empty storage and --join {join}.\n{JOIN_IF_USERS}"
     );
     out::result(cluster, json!({ "cluster": created.to_string(), "node": node.to_string(), "backup": backup }), text)
+}
+
+/// Replays an application's whole log without changing its data, which the recovery does not keep.
+fn rehearse(mut node: StoppedNode, accepts_data_loss: bool) -> Result<(), RecoveryError> {
+    match node.backup().and_then(|backup| read(backup, None, |_| Ok(()))) {
+        // Only the recovery itself may apply the log to an external state.
+        Ok(_) | Err(RecoveryError::Unapplied { .. }) => Ok(()),
+        // The recovery decides whether the flag covers these.
+        Err(
+            RecoveryError::StoreMissing { .. } | RecoveryError::Store(BuildError::Storage(StorageError::Suspended(_))),
+        ) if accepts_data_loss => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Checks that the node should be recovered, and gets consent to any loss. Returns the node and its peer address.
@@ -182,8 +201,10 @@ async fn approve(
     // The credentials are read once: they may come from a pipe.
     let options = connect::survey_options(cluster)?;
     let others = check_others(cluster, &options, &survey).await?;
-    // Without --yes, the operator reads the warning before confirming.
-    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || !args.yes }.check(node)?;
+    // Without --yes, the operator reads the warning before confirming. An application needs the flag, because there it
+    // accepts more than the warning names.
+    let is_warning_enough = !args.yes && program::machine().is_none();
+    let node = LossArgs { accept_data_loss: args.loss.accept_data_loss || is_warning_enough }.check(node)?;
     if !cluster.json {
         out::line(survey.table(&others))?;
         out::line(survey.explain(&others))?;

@@ -203,6 +203,7 @@ impl Table {
 
     /// Wakes the waiters whose goals a poll's `results` reach. Groups without a result keep their turn.
     pub(super) fn finish_batch(&mut self, mut batch: Batch, results: Vec<Polled>, now: Instant) {
+        self.has_closed_permit |= batch.is_recount && results.is_empty();
         for (lane, id, ..) in batch.groups.split_off(results.len().min(batch.groups.len())).into_iter().rev() {
             if self.idle.remove(&id) {
                 self.lanes.entry(lane).or_default().push_front(id);
@@ -286,6 +287,18 @@ mod tests {
         assert!(worker.try_recv().is_err() && table.remove(hoarded[0].0));
         poll(&mut table, 1);
         assert!(worker.try_recv().is_ok());
+    }
+
+    #[test]
+    fn c42_recount_outlasts_a_failed_poll() {
+        let mut table = Table::default();
+        let query = Bytes::from("available");
+        let waiters: Vec<_> = (0..2).map(|_| table.add(None, &query, Goal::Permit)).collect();
+        poll(&mut table, 1);
+        table.remove(waiters[0].0);
+        let failed = table.take_batch().unwrap();
+        table.finish_batch(failed, Vec::new(), Instant::now());
+        assert!(table.take_batch().unwrap().is_recount);
     }
 
     #[test]

@@ -321,6 +321,10 @@ async fn c29_recovery_refuses_a_contradicted_replica_before_it_changes_anything(
     }
     odd.shutdown().await;
     drop(odd);
+    let machine = Box::new(Typed::new(Till::<1, 1>::default()));
+    let stopped = coracle::internal::open_typed_node(&url(0).parse().unwrap(), Till::<1, 1>::NAME, machine);
+    let error = stopped.and_then(|mut node| node.backup().map(drop)).unwrap_err().to_string();
+    assert!(error.contains("has diverged"), "{error}");
     let store = coracle::open_store(&url(0).parse().unwrap()).unwrap();
     let clusters = || store.identity().unwrap().unwrap().clusters;
     let before = clusters();
