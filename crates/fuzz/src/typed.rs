@@ -12,7 +12,7 @@ use coracle_level::{
 };
 use coracle_storage::{MachineRoles, StateMachine, StorageError};
 use coracle_typed::{
-    internal::{Dump, Encoding, Fixture, Link, reencode},
+    internal::{Dump, Encoding, Fixture, Link, answer_poll, reencode},
     wire::{Cap, Command, Items, Query, Response},
 };
 use serde::{Deserialize, Serialize};
@@ -87,6 +87,8 @@ pub(crate) fn typed(data: &[u8]) {
             Ok(()) => drop(Link::of(&mut machine).map(|link| link.changes(Index(1)))),
             Err(error) => return assert!(!error.to_string().contains("panicked"), "{error}"),
         },
+        // A poll's response has a layout of its own.
+        2 if answer_poll(data, |_| Bytes::new()).is_some() => return,
         2 => {
             let response = machine.query(data).expect("a query cannot fail");
             assert!(!matches!(Response::decode(&response), None | Some(Response::Panicked(_))));
