@@ -42,6 +42,7 @@ const PIPELINE: Repeated = Repeated {
 };
 /// The watches to open. Numbers of watches to close take no more memory than they have bytes.
 const WATCHES: Repeated = Repeated { paths: &[&[1]], limit: "watches per request" };
+const WAITS: Repeated = Repeated { limit: "waits per message", ..WATCHES };
 const TYPED_CALLS: Repeated = Repeated { paths: &[&[1]], limit: "calls per message" };
 const ROLES: Repeated = Repeated { paths: &[&[2, 1]], limit: "roles per request" };
 
@@ -56,6 +57,7 @@ fn repeated(message: TypeId) -> Option<Repeated> {
         (TypeId::of::<client::WatchManyRequest>(), WATCHES),
         (TypeId::of::<client::SetUserRequest>(), ROLES),
         (TypeId::of::<client::TypedPipelineRequest>(), TYPED_CALLS),
+        (TypeId::of::<client::TypedWaitRequest>(), WAITS),
     ];
     table.into_iter().find(|(request, _)| *request == message).map(|(_, repeated)| repeated)
 }
@@ -139,6 +141,7 @@ mod tests {
         assert_eq!(refused::<client::ContainsManyRequest>(items(2, next)), too_many("keys per request", next));
         assert_eq!(refused::<client::WatchManyRequest>(items(1, next)), too_many("watches per request", next));
         assert_eq!(refused::<client::TypedPipelineRequest>(items(1, next)), too_many("calls per message", next));
+        assert_eq!(refused::<client::TypedWaitRequest>(items(1, next)), too_many("waits per message", next));
     }
 
     #[test]
@@ -236,6 +239,7 @@ mod tests {
             "SetUserRequest",
             "TransactRequest",
             "TypedPipelineRequest",
+            "TypedWaitRequest",
             "WatchManyRequest",
         ];
         assert_eq!(with_items, limited, "add the request to `repeated`");
