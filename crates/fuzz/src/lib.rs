@@ -92,8 +92,8 @@ pub const TARGETS: &[Target] = &[
     Target { name: "tcp_frame", body: coracle_transport_tcp::fuzzing::frame, seeds: peers::frame_seeds },
     Target { name: "tcp_greeting", body: coracle_transport_tcp::fuzzing::greeting, seeds: peers::greeting_seeds },
     Target { name: "tcp_stream", body: coracle_transport_tcp::fuzzing::stream, seeds: peers::stream_seeds },
-    Target { name: "typed_machine", body: typed::typed, seeds: typed::seeds },
     Target { name: "typed_calls", body: calls::calls, seeds: calls::seeds },
+    Target { name: "typed_machine", body: typed::typed, seeds: typed::seeds },
     Target { name: "typed_transcoder", body: untyped::transcode, seeds: untyped::seeds },
 ];
 
