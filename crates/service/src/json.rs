@@ -106,8 +106,8 @@ fn encode<T: Serialize + DeserializeOwned>(request: &Value) -> Result<Vec<u8>, C
     let mut generic = Vec::new();
     let encoded = Encoding::Lossless.encode(request, &mut generic).and_then(|()| reencode::<T>(&generic, |_| false));
     encoded.map(|(_, encoded)| encoded).map_err(|why| {
-        // Its messages speak of JSON's types.
-        let why = T::deserialize(request).err().map_or(why, |error| error.to_string());
+        // Its messages speak of JSON's types, and name the argument.
+        let why = serde_path_to_error::deserialize::<_, T>(request).err().map_or(why, |error| error.to_string());
         invalid(format!("invalid arguments: {why}"))
     })
 }

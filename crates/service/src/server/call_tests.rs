@@ -223,6 +223,7 @@ async fn c39_http_refuses_bad_calls_without_an_effect() {
     for (method, headers, body, status, reason) in [
         ("add", JSON, r#"{"job":{"text":"","txet":"x"}}"#, 400, "unknown field \"txet\""),
         ("add", JSON, r#"{"job":{"text":""},"more":1}"#, 400, "unknown field `more`"),
+        ("add", JSON, r#"{"job":{"text":1}}"#, 400, "add.job.text: invalid type: integer `1`"),
         ("add", JSON, "{}", 400, "missing field `job`"),
         ("add", JSON, "[1]", 400, "as an object: {\"job\": Job}"),
         ("add", JSON, "{job}", 400, "invalid JSON"),

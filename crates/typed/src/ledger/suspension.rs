@@ -101,7 +101,7 @@ impl Ledger {
             Encoding::Lossless => skip_hint(index),
         };
         Err(StorageError::Suspended(format!(
-            "cannot decode the command at index {index} as {name}: {why}; nothing is lost: if an older release wrote the command, roll this node back; if a newer one did, upgrade this node; otherwise start the state machine that owns the data; {last_resort}"
+            "cannot decode the command at index {index} as {name}: {why}; nothing is lost: if an older release wrote the command, roll this node back, and keep a renamed method with #[name] or a removed one with #[retired]; if a newer one did, upgrade this node; otherwise start the state machine that owns the data; {last_resort}"
         )))
     }
 
