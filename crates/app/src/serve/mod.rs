@@ -48,7 +48,7 @@ const DEFAULT_CLUSTER: &str = "coracle";
 /// Reads the options again and applies the log level, or returns why that failed.
 type Reload = fn() -> Result<(), String>;
 
-/// What a program adds to its node.
+/// A program's additions to its node.
 pub struct Extension {
     /// The further client ports, each with its option.
     pub ports: Vec<(&'static str, SocketAddr)>,
