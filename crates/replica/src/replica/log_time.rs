@@ -149,7 +149,9 @@ impl Replica {
     /// Starts a new leader's clock as soon as the last time in the log is known. The log time stands still until then.
     pub(super) fn start_log_clock(&mut self) {
         let is_ready = self.raft.is_leader() && self.applying.applied.applied >= self.term_start;
-        if self.times.leading.clock.is_some() || !is_ready {
+        // No client could act before a timer fires. Keys expire by the wall time, and reads wait for that.
+        let is_held = self.are_peers_missing() && !self.times.state.has_expiring_keys();
+        if self.times.leading.clock.is_some() || !is_ready || is_held {
             return;
         }
         let Some(last) = self.times.state.time() else { return };

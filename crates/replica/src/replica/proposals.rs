@@ -100,8 +100,13 @@ impl Proposals {
 
 impl Replica {
     /// Starts or stops rejecting commands with [`RejectReason::PeersMissing`]. Reads and membership changes continue.
+    /// A new leader's log time starts only afterwards, unless the state machine has expiring keys.
     pub fn set_peers_missing(&mut self, are_missing: bool) {
         self.proposals.are_peers_missing = are_missing;
+    }
+
+    pub(super) fn are_peers_missing(&self) -> bool {
+        self.proposals.are_peers_missing
     }
 
     /// Tells the replica how to recognize runs. As the leader, it then reserves an index for each of their commands,

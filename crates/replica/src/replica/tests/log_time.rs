@@ -224,6 +224,24 @@ fn c27_deadline_is_never_early() {
 }
 
 #[test]
+fn c27_time_stands_still_while_commands_wait_for_peers() {
+    let mut cluster = timers_on(1, super::defaults, FORMAT_MAX, 1);
+    let node = cluster.elect();
+    cluster.propose(node);
+    cluster.run_for(Duration::from_millis(100));
+    cluster.stop(node);
+    cluster.start(node);
+    cluster.call(node, |replica| replica.set_peers_missing(true));
+    cluster.run_for(100 * SECOND);
+    assert_eq!((cluster.leader(), cluster.list(node)), (Some(node), vec![]));
+    cluster.call(node, |replica| replica.set_peers_missing(false));
+    cluster.run_for(Duration::from_millis(200));
+    assert_eq!(cluster.list(node), [0; 0], "the pause does not count");
+    cluster.run_for(SECOND);
+    assert_eq!(cluster.list(node), [1]);
+}
+
+#[test]
 fn c27_idle_group_writes_no_time() {
     let mut cluster = timers(super::defaults, FORMAT_MIN, 1);
     let leader = cluster.elect();
