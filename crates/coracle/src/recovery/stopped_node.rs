@@ -263,7 +263,8 @@ impl StoppedNode {
         if needs_store && self.beside.is_none() {
             return Err(RecoveryError::StoreMissing { place });
         }
-        let store = self.beside.as_deref_mut().filter(|_| needs_store).map(StoppedNode::backup).transpose()?;
+        // The store may be ahead of the entry that creates it, and a restore without its users would admit anyone.
+        let store = self.beside.as_deref_mut().map(StoppedNode::backup).transpose()?;
         let Membership { cluster, format, .. } = *self.membership().ok_or(RecoveryError::NoCluster { place })?;
         let index = self.machine.applied().applied;
         let origin = SnapshotOrigin { machine, cluster, index, term: self.term_at(index), format };

@@ -334,3 +334,22 @@ async fn c38_store_that_began_as_a_second_group_is_recorded_and_not_created_agai
     first.shutdown().await;
     write_both(&second, 1).await;
 }
+
+#[cfg(feature = "file-redb")]
+#[tokio::test(flavor = "multi_thread")]
+async fn c38_backup_of_a_stopped_node_has_a_store_that_its_typed_log_does_not_record() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file:{}", directory.path().display());
+    let network = MemoryNetwork::new();
+    let groups = Groups::builder().address(THREE[0]).network(&network).storage(&url).open().await.unwrap();
+    let counter = groups.group(1).state_machine(Typed::new(Counter::default())).state_machine_name("counter");
+    counter.start().await.unwrap().typed::<Counter>().unwrap().propose(1).await.unwrap();
+    groups.group(2).start().await.unwrap().db().increment("writes", 1).await.unwrap();
+    groups.shutdown().await;
+
+    let machine = Box::new(Typed::new(Counter::default()));
+    let mut stopped = coracle::internal::open_typed_node(&url.parse().unwrap(), "counter", machine).unwrap();
+    let store = empty_store();
+    Recovery::from_store(store.clone()).unwrap().restore(1, stopped.backup().unwrap()).unwrap();
+    write_both(&on(&network, 0, &store).state_machine_name("counter").build().await.unwrap(), 1).await;
+}
