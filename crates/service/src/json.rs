@@ -3,7 +3,7 @@
 //! A state machine that lists no methods has two: `command` and `query`, which take the whole request.
 
 use coracle::{
-    internal::typed::{Encoding, reencode, repeat_with_permits},
+    internal::typed::{Encoding, Untyped, reencode, repeat_with_permits},
     typed::{Connection, Method, Protocol, TypedError},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -72,11 +72,13 @@ impl Request {
         };
         let is_listed = !M::METHODS.is_empty();
         // Windows editors and PowerShell put a byte order mark before UTF-8.
-        let arguments = match arguments.strip_prefix("\u{feff}".as_bytes()).unwrap_or(arguments).trim_ascii() {
-            [] if is_listed => json!({}),
-            [] => Value::Null,
-            text => serde_json::from_slice(text).map_err(|error| invalid(format!("invalid JSON: {error}")))?,
+        let text: &[u8] = match arguments.strip_prefix("\u{feff}".as_bytes()).unwrap_or(arguments).trim_ascii() {
+            [] if is_listed => b"{}",
+            [] => b"null",
+            text => text,
         };
+        let arguments: Value =
+            serde_json::from_slice(text).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
         if is_listed && !arguments.is_object() {
             let names: Vec<String> =
                 method.arguments.iter().map(|it| format!("{:?}: {}", it.name, it.type_name)).collect();
@@ -87,7 +89,12 @@ impl Request {
             return Err(invalid(format!("cannot wait for {name:?}, because it returns no Option")));
         }
         let request = if is_listed { Value::Object(Map::from_iter([(name.to_owned(), arguments)])) } else { arguments };
-        let encoded = if method.is_command { encode::<M::Command>(&request) } else { encode::<M::Query>(&request) };
+        // A `Value` has already dropped repeated keys, so the type reads the text itself.
+        let text = if is_listed { &[format!("{{{}:", json!(name)).as_bytes(), text, b"}"].concat() } else { text };
+        let encoded = match method.is_command {
+            true => check::<M::Command>(text).and_then(|()| encode::<M::Command>(&request)),
+            false => check::<M::Query>(text).and_then(|()| encode::<M::Query>(&request)),
+        };
         Ok(Request { method, encoded: encoded?, counter })
     }
 }
@@ -101,15 +108,21 @@ fn counter<M: Protocol>(command: &Method, arguments: &Value) -> Result<Vec<u8>, 
     encode::<M::Query>(&json!({ query.name: Value::Object(shared.collect()) }))
 }
 
+/// Checks a request by JSON's rules, which are stricter about repeated fields, variants and the range of an `f32`.
+fn check<T: DeserializeOwned>(text: &[u8]) -> Result<(), CallError> {
+    let read = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(text));
+    read.map(drop).map_err(|error| {
+        // The path names the argument, whereas the position would count the method's name too.
+        let why = error.to_string();
+        invalid(format!("invalid arguments: {}", why.rsplit_once(" at line ").map_or(&why[..], |(why, _)| why)))
+    })
+}
+
 /// Encodes a request as its own type would. Unlike `serde_json`, this notices a nested field that the type ignores.
 fn encode<T: Serialize + DeserializeOwned>(request: &Value) -> Result<Vec<u8>, CallError> {
     let mut generic = Vec::new();
     let encoded = Encoding::Lossless.encode(request, &mut generic).and_then(|()| reencode::<T>(&generic, |_| false));
-    encoded.map(|(_, encoded)| encoded).map_err(|why| {
-        // Its messages speak of JSON's types, and name the argument.
-        let why = serde_path_to_error::deserialize::<_, T>(request).err().map_or(why, |error| error.to_string());
-        invalid(format!("invalid arguments: {why}"))
-    })
+    encoded.map(|(_, encoded)| encoded).map_err(|why| invalid(format!("invalid arguments: {why}")))
 }
 
 fn invalid(mut reason: String) -> CallError {
@@ -158,6 +171,17 @@ fn decode<T: Serialize + DeserializeOwned>(request: &[u8]) -> Result<T, CallErro
 
 /// Converts a reply or an answer, without the variant that names its method.
 fn result<M: Protocol>(method: &Method, value: &impl Serialize) -> Result<Value, String> {
-    let mut value = serde_json::to_value(value).map_err(|error| format!("cannot write the result as JSON: {error}"))?;
-    Ok(value.get_mut(method.name).filter(|_| !M::METHODS.is_empty()).map(Value::take).unwrap_or(value))
+    let convert = |json: serde_json::Result<Value>| {
+        let mut json = json.map_err(|error| format!("cannot write the result as JSON: {error}"))?;
+        Ok(json.get_mut(method.name).filter(|_| !M::METHODS.is_empty()).map(Value::take).unwrap_or(json))
+    };
+    if let Ok(result) = convert(serde_json::to_value(value))
+        && !result.is_null()
+    {
+        return Ok(result);
+    }
+    // `serde_json` fails on a tuple as a key, and writes `Some(())` and NaN as `null`, which a wait would discard.
+    let mut encoded = Vec::new();
+    Encoding::Lossless.encode(value, &mut encoded)?;
+    convert(serde_json::to_value(Untyped::new(&encoded)))
 }

@@ -268,3 +268,60 @@ async fn c34_waiting_http_calls_leave_connections_for_health_checks() {
     assert_eq!(post(&server, "add", JSON, r#"{"job":{"text":""}}"#).await.0, 200);
     assert_eq!(waits.map(|(status, _)| status).collect::<Vec<_>>().await, [200; 8]);
 }
+
+#[derive(Default, Serialize, Deserialize)]
+struct Gauge {
+    places: u8,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Unit {
+    Meters,
+    Feet,
+}
+
+#[coracle::machine(name = "gauge")]
+impl Gauge {
+    pub fn echo(&self, narrow: f32, wide: f64, _unit: Unit) -> (f32, f64) {
+        (narrow, wide)
+    }
+
+    pub fn grid(&self) -> std::collections::BTreeMap<(u8, u8), bool> {
+        [((1, 2), true)].into()
+    }
+
+    pub fn release(&mut self) {
+        self.places += 1;
+    }
+
+    #[wait(free)]
+    pub fn acquire(&mut self) -> Option<()> {
+        self.places = self.places.checked_sub(1)?;
+        Some(())
+    }
+
+    pub fn free(&self) -> u8 {
+        self.places
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn json_call_changes_no_argument_and_drops_no_result() {
+    let cluster = TestCluster::of(1, Gauge::default).await;
+    let call = async |method, arguments: &str, wait| {
+        let result = crate::json::call(&cluster.handle::<Gauge>(), method, arguments.as_bytes(), wait).await;
+        result.map_or_else(|error| error.to_string(), |result| result.to_string())
+    };
+    for (arguments, expected) in [
+        (r#"{"narrow":0.5,"wide":2.2250738585072011e-308,"unit":"Feet"}"#, "[0.5,2.225073858507201e-308]"),
+        (r#"{"narrow":1e300,"wide":1,"unit":"Feet"}"#, "invalid arguments: echo.narrow: number out of range"),
+        (r#"{"narrow":1,"narrow":2,"wide":1,"unit":"Feet"}"#, "invalid arguments: echo: duplicate field `narrow`"),
+        (r#"{"narrow":1,"wide":1,"unit":1}"#, "invalid arguments: echo.unit: expected value"),
+    ] {
+        assert_eq!(call("echo", arguments, false).await, expected);
+    }
+    assert_eq!(call("grid", "", false).await, "[[[1,2],true]]");
+    assert_eq!(call("release", "", false).await, "null");
+    let acquired = tokio::time::timeout(std::time::Duration::from_secs(60), call("acquire", "", true)).await;
+    assert_eq!(acquired.unwrap(), r#"{"Some":null}"#);
+}
