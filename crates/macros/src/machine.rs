@@ -184,17 +184,34 @@ fn versions(machine: &Machine, kind: &Ident) -> TokenStream {
 
 fn wake(typed: &TokenStream, machine: &Machine) -> TokenStream {
     let context = local("context");
+    let key = local("key");
     let own = quote!(self);
     let loops = machine.timers.iter().map(|(field, method)| {
-        // A key of the wrong type is reported at the method's parameter.
-        let at = method.arguments().next().map_or_else(Span::call_site, |key| key.ident.span());
-        let key = Ident::new("key", Span::mixed_site().located_at(at));
         let call = call(method, |_| key.clone());
+        let key_type = method.arguments().map(|key| &key.ty);
         let at = field.clone().into_iter().next().map_or_else(Span::call_site, |token| token.span());
-        let timers = quote_spanned!(at=> &mut #own.#field);
+        let place = match syn::parse2::<Ident>(field.clone()) {
+            // For a method's name, `self.name` would make the compiler suggest a call.
+            Ok(name) => quote_spanned!(at=> { let Self { #name: #key, .. } = &mut *#own; #key }),
+            Err(_) => quote_spanned!(at=> &mut #own.#field),
+        };
+        let timers = quote_spanned!(at=> <_ as TimersByKey<#(#key_type)*>>::timers(#place));
         quote!(while let ::core::option::Option::Some(#key) = #typed::Timers::pop_due(#timers, #context) { #call; })
     });
     quote! {
-        fn wake(&mut self, #context: &mut #typed::ApplyContext) { #(#loops)* }
+        fn wake(&mut self, #context: &mut #typed::ApplyContext) {
+            // This trait exists only for its error message.
+            #[diagnostic::on_unimplemented(
+                message = "this field is a `{Self}`, but its timer method takes a `{K}`",
+                label = "make the field a `Timers<{K}>`, or change the method's key type"
+            )]
+            trait TimersByKey<K> {
+                fn timers(&mut self) -> &mut #typed::Timers<K>;
+            }
+            impl<K> TimersByKey<K> for #typed::Timers<K> {
+                fn timers(&mut self) -> &mut Self { self }
+            }
+            #(#loops)*
+        }
     }
 }
