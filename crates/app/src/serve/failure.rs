@@ -145,6 +145,9 @@ fn from_stop_reason(
             "Check the disk and the data, then restart the node:".to_owned(),
             directory.map(next_steps::doctor).into_iter().chain([again]).collect(),
         ),
+        StopReason::Application(_) => {
+            ("Fix the cause, or go back to the previous release. Then restart the node:".to_owned(), vec![again])
+        }
         _ => ("Restart the node:".to_owned(), vec![again]),
     };
     Err(Failure::new(code, format!("node stopped: {reason}")).steps(&text, commands))

@@ -6468,6 +6468,12 @@ pub struct LogEndResponse {
     /// The index of the last entry.
     #[prost(uint64, tag = "3")]
     pub index: u64,
+    /// The same for the key-value store beside a typed state machine, which has its own log. Both are 0 if this node has
+    /// no such store, and absent before version 0.2.0.
+    #[prost(uint64, optional, tag = "4")]
+    pub store_term: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub store_index: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLogLevelRequest {

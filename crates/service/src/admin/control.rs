@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle::{
     client::{ClusterError, pb, status},
-    core::{Index, NodeId, Term},
+    core::{Index, NodeId},
     internal::LogPage,
     level::{Error, Revision, machine::Comparison},
     storage::SnapshotSource,
@@ -71,8 +71,8 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn read_state(&self) -> Result<(Index, Box<dyn SnapshotSource>), Error>;
     /// Returns a typed state machine's applied commands from an index on.
     async fn read_log(&self, from: Index) -> Result<LogPage, Error>;
-    /// Returns the last log entry's term and index.
-    fn log_end(&self) -> (Term, Index);
+    /// Returns the last entry in the node's log, and in that of the key-value store beside it.
+    fn log_end(&self) -> pb::LogEndResponse;
     /// Replaces the process's log filter.
     fn set_log_level(&self, filter: &str) -> OperatorResult<()>;
     /// Returns the data size, the quota, and the node's disk space.

@@ -285,8 +285,19 @@ impl NodeControl for LocalNode {
         coracle::internal::read_log(&self.node, from).await
     }
 
-    fn log_end(&self) -> (Term, Index) {
-        self.node.log_end()
+    fn log_end(&self) -> pb::LogEndResponse {
+        let (term, index) = self.node.log_end();
+        let (store_term, store_index) = match StoreState::of(&self.node) {
+            StoreState::Running(store) if !std::ptr::eq(store, &self.node) => store.log_end(),
+            _ => (Term(0), Index::ZERO),
+        };
+        pb::LogEndResponse {
+            node_id: self.node.id().0,
+            term: term.0,
+            index: index.0,
+            store_term: Some(store_term.0),
+            store_index: Some(store_index.0),
+        }
     }
 
     fn set_log_level(&self, filter: &str) -> OperatorResult<()> {

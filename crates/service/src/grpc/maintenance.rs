@@ -155,9 +155,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn log_end(&self, _: Request<pb::LogEndRequest>) -> RpcResult<pb::LogEndResponse> {
-        let (term, index) = self.node.log_end();
-        let node_id = self.node.status().node_id;
-        Ok(Response::new(pb::LogEndResponse { node_id, term: term.0, index: index.0 }))
+        Ok(Response::new(self.node.log_end()))
     }
 
     async fn set_log_level(&self, request: Request<pb::SetLogLevelRequest>) -> RpcResult<pb::SetLogLevelResponse> {

@@ -19,7 +19,7 @@ use coracle::{
         },
         status,
     },
-    core::{Index, NodeId, Term},
+    core::{Index, NodeId},
     level::{
         Error, Level, MemoryKv, ReadAt, Revision,
         machine::wire::{Op, Txn},
@@ -157,8 +157,8 @@ impl NodeControl for FakeNode {
         Err(Error::Unsupported("no typed state machine".to_owned()))
     }
 
-    fn log_end(&self) -> (Term, Index) {
-        (Term(2), Index(12))
+    fn log_end(&self) -> pb::LogEndResponse {
+        pb::LogEndResponse { node_id: 5, term: 2, index: 12, ..pb::LogEndResponse::default() }
     }
 
     fn set_log_level(&self, filter: &str) -> OperatorResult<()> {

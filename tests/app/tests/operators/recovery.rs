@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use coracle_wait::TIMEOUT;
+
 use crate::site::{Site, stop};
 
 /// A program, and calls that change and read its state.
@@ -147,4 +149,43 @@ fn external_state_is_private_to_admins_and_not_printed() {
     site.ok("user recover bob --output bob.token");
     assert_eq!(site.ok("call command 2 --credentials bob.token"), "2");
     assert_eq!(site.json_lines("log")[0]["caller"], "bob");
+}
+
+#[test]
+fn survivor_that_lacks_only_a_user_is_not_recovered() {
+    let sites = ["notes"; 5].map(Site::new);
+    let options = format!("--peers {}", sites.each_ref().map(|site| &site.peer[..]).join(","));
+    let named = |(number, site): (usize, &Site)| site.start(&format!("{options} --name n{number}"));
+    let nodes: Vec<_> = sites.iter().enumerate().map(named).collect();
+    let [behind, ahead, ..] = &sites;
+    sites.iter().for_each(|site| site.until("user list", ""));
+    // The state machine's log stays the same if a follower stops.
+    ahead.until("transfer n1", "");
+    ahead.ok(NOTES.write);
+    behind.until("verify", "agreed");
+    stop(&nodes[0]);
+    ahead.add_admin();
+    ahead.until("user list", "ada");
+    fs::copy(ahead.path("admin.token"), behind.path("admin.token")).unwrap();
+    nodes[2..].iter().for_each(|node| node.kill_and_wait());
+    behind.fails("recover --yes", 77, "has a more recent log");
+}
+
+#[test]
+fn recovery_changes_nothing_if_the_log_cannot_be_replayed() {
+    let [site, lost] = ["notes"; 2].map(Site::new);
+    let node = site.serve("");
+    site.until("user list", "");
+    let other = lost.serve(&format!("--join {}", site.peer));
+    site.ok(&format!("join {}", lost.peer));
+    site.ok(NOTES.write);
+    site.run(r#"call write {"id":"a","text":"poison"} --timeout 1s"#);
+    assert!(node.wait_for_exit(TIMEOUT).is_some());
+    assert!(node.output().contains("go back to the previous release"), "{}", node.output());
+    other.kill_and_wait();
+    let identity = || fs::read(site.path("notebook-data/identity")).unwrap();
+    let before = identity();
+    let (code, _, error) = site.run("recover --yes");
+    assert!(code != 0 && error.contains("a bug in the application"), "{error}");
+    assert_eq!(identity(), before);
 }

@@ -10,6 +10,7 @@ mod restore;
 pub(crate) mod salvage;
 pub(super) mod source;
 mod stopped;
+mod survey;
 
 use std::{
     path::Path,
