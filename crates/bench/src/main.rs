@@ -20,6 +20,8 @@ enum Benchmark {
     Counts(process::counts::Options),
     #[cfg(feature = "wide")]
     Typed(process::wide::Options),
+    #[cfg(feature = "wide")]
+    Waits(process::waits::Options),
     #[cfg(feature = "cluster")]
     Cluster(cluster::Options),
     #[cfg(feature = "cluster")]
@@ -74,6 +76,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Counts(options) => process::counts::run(options),
         #[cfg(feature = "wide")]
         Benchmark::Typed(options) => process::wide::run(&options),
+        #[cfg(feature = "wide")]
+        Benchmark::Waits(options) => process::waits::run(&options),
         #[cfg(feature = "cluster")]
         Benchmark::Cluster(options) => cluster::run(options),
         #[cfg(feature = "cluster")]

@@ -8,6 +8,8 @@ mod built;
 #[cfg(feature = "typed")]
 pub mod counts;
 #[cfg(feature = "typed")]
+mod generated;
+#[cfg(feature = "typed")]
 mod keys;
 #[cfg(feature = "peers")]
 mod openraft;
@@ -17,6 +19,8 @@ mod table;
 mod tally;
 #[cfg(feature = "typed")]
 mod typed;
+#[cfg(feature = "wide")]
+pub mod waits;
 #[cfg(feature = "wide")]
 pub mod wide;
 

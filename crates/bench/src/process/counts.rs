@@ -10,6 +10,7 @@ use tokio::runtime::Runtime;
 
 use super::{
     Counted, Failure, SETTINGS, Settings, Subject, Threads, count,
+    generated::{ByHand, CalledNodes, Generated},
     keys::{Get, KeyNodes, Put, Scan},
     request_each,
     typed::{Inline, TypedNodes},
@@ -23,9 +24,11 @@ const LONE_FACTOR: usize = 16;
 
 /// The requests, and their limits on x86-64 Linux with Rust 1.100. Lower a limit when the nodes improve, and raise it
 /// only with a reason in the commit.
-const REQUESTS: [Request; 5] = [
+const REQUESTS: [Request; 7] = [
     Request::of::<TypedNodes<Inline>>("typed", 64, Cost { instructions: 5_400.0, allocations: 6.0 }),
     Request::of::<TypedNodes<Inline>>("lone-typed", 1, Cost { instructions: 57_270.0, allocations: 22.0 }),
+    Request::of::<CalledNodes<ByHand>>("by-hand", 64, Cost { instructions: 9_000.0, allocations: 9.0 }),
+    Request::of::<CalledNodes<Generated>>("generated", 64, Cost { instructions: 9_000.0, allocations: 9.0 }),
     Request::of::<KeyNodes<Put>>("put", 64, Cost { instructions: 32_800.0, allocations: 26.3 }),
     Request::of::<KeyNodes<Get>>("get", 64, Cost { instructions: 10_900.0, allocations: 10.0 }),
     Request::of::<KeyNodes<Scan>>("scan", 64, Cost { instructions: 82_000.0, allocations: 98.0 }),
