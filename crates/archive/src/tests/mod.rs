@@ -58,6 +58,8 @@ struct Contents {
     cold: BTreeSet<String>,
     /// The size of each batch of deletions.
     batches: Vec<usize>,
+    /// Whether batches are deleted, but time out.
+    loses_delete_responses: bool,
     /// The uploads that have failed, and may still arrive.
     delayed: BTreeMap<String, Vec<u8>>,
 }
@@ -129,7 +131,8 @@ impl ObjectStore for Bucket {
 
     fn delete_many(&self, names: &[String]) -> io::Result<()> {
         self.0.lock().batches.push(names.len());
-        names.iter().try_for_each(|name| self.delete(name))
+        names.iter().try_for_each(|name| self.delete(name))?;
+        if self.0.lock().loses_delete_responses { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
     }
 }
 

@@ -40,6 +40,26 @@ async fn c40_pruning_keeps_the_window_and_never_relies_on_a_damaged_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn c40_pruning_that_times_out_reports_no_loss() {
+    let bucket = Bucket::default();
+    bucket.0.lock().loses_delete_responses = true;
+    let archive = bucket.archive().keep(DAY + 2 * HOUR);
+    let store = memory_store();
+    for _ in 0..3 {
+        let node = single(&store).archive(archive.clone()).build().await.unwrap();
+        sleep(MINUTE).await;
+        count(&node, 3).await;
+        for _ in 0..240 {
+            sleep(MINUTE).await;
+            assert!(!warnings(&node).contains("lost data"), "{}", warnings(&node));
+        }
+        node.shutdown().await;
+        sleep(DAY).await;
+    }
+    assert!(!bucket.0.lock().batches.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn c40_leader_whose_clock_jumps_ahead_prunes_nothing() {
     let bucket = Bucket::default();
     let store = memory_store();

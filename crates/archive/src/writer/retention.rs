@@ -115,9 +115,9 @@ impl Archive {
             own.segments_in(whole_from..=whole_from).next().filter(|_| base.is_some_and(|it| it < whole_from));
         let pruned = match base {
             Some(base) if !has_rival && after_hole.is_none() => self.prune(own, &objects, base, window),
-            _ => Ok(Index::ZERO),
+            _ => Ok((Index::ZERO, None)),
         };
-        let from = *pruned.as_ref().unwrap_or(&Index::ZERO);
+        let (from, pruning_error) = pruned.unwrap_or_else(|error| (Index::ZERO, Some(error)));
         let bases = own.bases_in(from..=own.end()).flat_map(|base| base.parts().chain([base.name]));
         Ok(Review {
             has_rival,
@@ -125,19 +125,19 @@ impl Archive {
             losses: losses(own, &all, position, window),
             oldest: own.bases_in(from..=own.end()).next().map(|base| base.index),
             kept: own.segments_in(from..=own.end()).map(|span| span.name).chain(bases).collect(),
-            pruning_error: pruned.err(),
+            pruning_error,
         })
     }
 
     /// Deletes everything before the newest intact snapshot that predates the window and the one at `newest`. Returns
-    /// that snapshot's index, or zero.
+    /// that snapshot's index, or zero, and why the deletion has failed. The objects may be gone even then.
     fn prune(
         &self,
         history: &History,
         objects: &[Listed],
         newest: Index,
         window: Duration,
-    ) -> Result<Index, ArchiveError> {
+    ) -> Result<(Index, Option<ArchiveError>), ArchiveError> {
         // Both clocks must agree, so that a jump in either one deletes nothing.
         let is_old = |base: &&Base| {
             let noted = history.time_after(base.index).map(from_millis);
@@ -166,9 +166,9 @@ impl Archive {
             }
             let from = history.start();
             tracing::info!(%from, before = %base.index, objects = outdated.len(), "pruning the archive");
-            return self.delete_from(history, outdated).map(|()| base.index);
+            return Ok((base.index, self.delete_from(history, outdated).err()));
         }
-        Ok(Index::ZERO)
+        Ok((Index::ZERO, None))
     }
 
     /// Deletes objects in batches that may fail in part. In this order, that leaves no incomplete snapshot, no hole
