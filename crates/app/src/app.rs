@@ -6,10 +6,9 @@ use clap::Args;
 use coracle::{
     Node,
     storage::{StateMachine, files},
-    typed::{Protocol, Typed, TypedExternal, TypedExternalState, TypedMachine},
+    typed::{Protocol, State, Typed, TypedExternal, TypedExternalState, TypedMachine},
 };
 use coracle_service::TypedAccess;
-use serde::{Serialize, de::DeserializeOwned};
 
 use crate::machine::{AnyMachine, BoxError, Machine, Task};
 
@@ -40,11 +39,16 @@ impl<S: TypedExternalState> AppMachine for TypedExternal<S> {
     type Protocol = TypedExternal<S>;
 }
 
-impl<M: TypedMachine + Serialize + DeserializeOwned> App<M> {
-    /// Creates a program for a state in memory. `initial` returns a new cluster's state, as for [`Typed::new`].
+impl<M: TypedMachine + State> App<M> {
+    /// Creates a program for a state in memory or in tables. `initial` returns a new cluster's state, as for
+    /// [`Typed::new`].
     pub fn new(initial: impl Fn() -> M + Send + Sync + 'static) -> App<M> {
         let open = move || Box::new(Typed::new(initial())) as Box<dyn AnyMachine>;
-        App::of(Machine { name: <M as Protocol>::NAME, open: Box::new(move |_| Box::pin(ready(Ok(open())))) })
+        App::of(Machine {
+            name: <M as Protocol>::NAME,
+            has_tables: M::layout().has_tables(),
+            open: Box::new(move |_| Box::pin(ready(Ok(open())))),
+        })
     }
 }
 
@@ -60,6 +64,7 @@ impl<M: Protocol> App<M> {
         let open = Arc::new(open);
         App::of(Machine {
             name: M::NAME,
+            has_tables: false,
             open: Box::new(move |directory| {
                 let open = Arc::clone(&open);
                 Box::pin(async move {

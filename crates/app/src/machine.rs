@@ -21,6 +21,8 @@ type Open = Box<dyn Fn(PathBuf) -> LocalBoxFuture<'static, Result<Box<dyn AnyMac
 /// Creates an application's state machine.
 pub(crate) struct Machine {
     pub(crate) name: &'static str,
+    /// Whether the state is known to be in tables before it is opened.
+    pub(crate) has_tables: bool,
     pub(crate) open: Open,
 }
 

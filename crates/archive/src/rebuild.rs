@@ -6,7 +6,7 @@ use coracle::{
     RecoveryError,
     core::{ClusterId, EntryBatch, FillerGate, Index, Term},
     internal::{SnapshotOrigin, StagedState, temporary_key_values},
-    storage::{MachineId, MachineKind, StateMachine, StorageError},
+    storage::{MachineId, MachineKind, RowEngine, StateMachine, StorageError},
 };
 use tempfile::TempDir;
 
@@ -36,14 +36,15 @@ impl fmt::Debug for Observer {
 pub(crate) enum Destination<'a> {
     /// A temporary key-value store below this directory.
     Scratch(&'a Path),
-    Machine(Box<dyn StateMachine>),
+    /// The caller's state machine. Its tables go to a temporary store below this directory.
+    Machine(Box<dyn StateMachine>, &'a Path),
 }
 
 impl Destination<'_> {
     pub(crate) fn kind(&mut self) -> MachineKind {
         match self {
             Destination::Scratch(_) => MachineKind::KeyValue,
-            Destination::Machine(machine) => machine.kind(),
+            Destination::Machine(machine, _) => machine.kind(),
         }
     }
 }
@@ -123,8 +124,15 @@ impl Rebuild<'_> {
             return Err(ArchiveError::WrongMachine { found: head.machine, expected });
         }
         let (scratch, machine) = match destination {
-            Destination::Scratch(parent) => scratch_in(parent)?,
-            Destination::Machine(machine) => (None, machine),
+            Destination::Scratch(parent) => scratch_in(parent).map(|(scratch, engine)| (Some(scratch), engine as _))?,
+            Destination::Machine(mut machine, parent) => match machine.tables() {
+                Some(tables) => {
+                    let (scratch, engine) = scratch_in(parent)?;
+                    tables.attach(engine).map_err(RecoveryError::from)?;
+                    (Some(scratch), machine)
+                }
+                None => (None, machine),
+            },
         };
         let origin = SnapshotOrigin {
             machine: head.machine,
@@ -170,10 +178,10 @@ impl Rebuild<'_> {
 }
 
 /// Creates a temporary key-value store, so that a replay needs little memory.
-fn scratch_in(parent: &Path) -> Result<(Option<TempDir>, Box<dyn StateMachine>), RecoveryError> {
+fn scratch_in(parent: &Path) -> Result<(TempDir, Box<dyn RowEngine>), RecoveryError> {
     let directory = temporary_directory(parent)?;
     let machine = temporary_key_values(directory.path())?;
-    Ok((Some(directory), machine))
+    Ok((directory, machine))
 }
 
 pub(crate) fn temporary_directory(parent: &Path) -> Result<TempDir, RecoveryError> {

@@ -78,7 +78,7 @@ impl Replay {
         Replay { observer: Observer(Arc::new(report)), ..self }
     }
 
-    /// Sets the directory in which key-value data is rebuilt, which needs room for the whole state.
+    /// Sets the directory in which keys and tables are rebuilt, which needs room for the whole state.
     /// Default: the system's temporary directory.
     pub fn scratch(self, directory: impl Into<PathBuf>) -> Replay {
         Replay { scratch: directory.into(), ..self }
@@ -100,7 +100,7 @@ impl Replay {
     /// # Errors
     /// See [`Replay::key_values`].
     pub fn state_machine(self, machine: impl StateMachine + 'static) -> Result<Replayed, ArchiveError> {
-        self.run(Destination::Machine(Box::new(machine)))
+        self.run(Destination::Machine(Box::new(machine), &self.scratch))
     }
 
     fn run(&self, mut destination: Destination<'_>) -> Result<Replayed, ArchiveError> {

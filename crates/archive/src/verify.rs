@@ -139,7 +139,7 @@ impl Archive {
                 (MachineKind::KeyValue, _) => Destination::Scratch(scratch),
                 (_, Some(machine)) => {
                     directory = temporary_directory(scratch)?;
-                    Destination::Machine(machine(directory.path()).map_err(RecoveryError::from)?)
+                    Destination::Machine(machine(directory.path()).map_err(RecoveryError::from)?, scratch)
                 }
                 (_, None) => return Ok(false),
             };

@@ -22,6 +22,8 @@ enum Benchmark {
     Typed(process::wide::Options),
     #[cfg(feature = "wide")]
     Waits(process::waits::Options),
+    #[cfg(feature = "typed")]
+    Tables(process::tables::Options),
     #[cfg(feature = "cluster")]
     Cluster(cluster::Options),
     #[cfg(feature = "cluster")]
@@ -78,6 +80,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Typed(options) => process::wide::run(&options),
         #[cfg(feature = "wide")]
         Benchmark::Waits(options) => process::waits::run(&options),
+        #[cfg(feature = "typed")]
+        Benchmark::Tables(options) => process::tables::run(&options),
         #[cfg(feature = "cluster")]
         Benchmark::Cluster(options) => cluster::run(options),
         #[cfg(feature = "cluster")]

@@ -15,6 +15,8 @@ mod keys;
 mod openraft;
 mod ours;
 mod table;
+#[cfg(feature = "typed")]
+pub mod tables;
 #[cfg(any(feature = "peers", feature = "typed"))]
 mod tally;
 #[cfg(feature = "typed")]

@@ -138,7 +138,7 @@ pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open
 pub use prepared::PreparedNode;
 pub use recovery::{
     Backup, BackupError, BackupReader, Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode,
-    StoredGroup, restore, restore_at,
+    StoredGroup, convert_backup, restore, restore_at,
 };
 pub use space::Defragmented;
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};

@@ -14,10 +14,10 @@ use coracle_level::{
     store::Limits,
 };
 use coracle_node::{
-    BootstrapMode, Configuration, StartOptions,
+    BootstrapMode, Configuration, StartError, StartOptions,
     internal::{UserSource, Users},
 };
-use coracle_storage::{KvStore, MachineId, MachineKind, StateMachine, StorageError, Store};
+use coracle_storage::{KvStore, MachineId, MachineKind, StateMachine, StorageError, Store, TableMachine};
 use coracle_typed::internal::{Link, StoreRecord};
 
 use crate::{BuildError, stored_machine};
@@ -62,6 +62,8 @@ pub(crate) struct Machine {
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) changes: MachineChanges,
     pub(crate) size: Option<SizeFeed>,
+    /// Where the engine of a state's tables reports that a snapshot does not fit.
+    pub(crate) table_engine: Option<ComparisonFeed>,
 }
 
 impl Machine {
@@ -70,7 +72,7 @@ impl Machine {
         let feeds = machine.link::<Feeds>();
         let size = feeds.as_ref().map(|feeds| feeds.size.clone());
         let other = || Link::of(&mut *machine).map_or(MachineChanges::Custom, MachineChanges::Typed);
-        Machine { changes: feeds.map_or_else(other, MachineChanges::KeyValue), size, machine }
+        Machine { changes: feeds.map_or_else(other, MachineChanges::KeyValue), size, table_engine: None, machine }
     }
 
     /// Makes the state machine take part in replica comparisons as the node `id`.
@@ -111,7 +113,13 @@ impl Machine {
         }
         let options = LevelOptions { limits, ..LevelOptions::default() };
         let machine = match custom {
-            Some(custom) => custom,
+            Some(mut custom) => {
+                if let Some(tables) = custom.machine.tables() {
+                    custom.table_engine =
+                        Some(open_tables(tables, &store.kv(group)?).map_err(|it| explain(it, store))?);
+                }
+                custom
+            }
             None => Machine::new(open_key_value_store(&store.kv(group)?, options).map_err(|it| explain(it, store))?),
         };
         start.users = machine.changes.users();
@@ -125,17 +133,32 @@ fn explain(error: StorageError, store: &dyn Store) -> BuildError {
         Some(format) if ClusterFormat::is_unsupported(format) => {
             Configuration::from(ConfigError::Format { format, supported: FORMAT_MAX }).into()
         }
-        _ => error.into(),
+        _ => StartError::Storage(error).into(),
     }
 }
 
-/// Opens the key-value store. If that runs into a damaged page, it starts empty, and the node restores it from a
-/// snapshot or its peers, as after damage that was found earlier.
 fn open_key_value_store(kv: &Arc<dyn KvStore>, options: LevelOptions) -> Result<LevelMachine, StorageError> {
-    match LevelMachine::open(kv.clone(), options.clone()) {
+    open_or_start_empty(kv, || LevelMachine::open(kv.clone(), options.clone()))
+}
+
+fn open_tables(tables: &mut dyn TableMachine, kv: &Arc<dyn KvStore>) -> Result<ComparisonFeed, StorageError> {
+    open_or_start_empty(kv, || {
+        let engine = LevelMachine::open(kv.clone(), LevelOptions::default())?;
+        let feed = engine.comparisons();
+        tables.attach(Box::new(engine)).map(|()| feed)
+    })
+}
+
+/// Opens a state in `kv`. If that runs into a damaged page, it starts empty, and the node restores it from a snapshot
+/// or its peers, as after damage that was found earlier.
+fn open_or_start_empty<T>(
+    kv: &Arc<dyn KvStore>,
+    mut open: impl FnMut() -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
+    match open() {
         // Rows that are intact but cannot be decoded may be the same on every replica, and are left in place.
         Err(error) if kv.check_health().is_err_and(|health| health.is_damage()) => {
-            if kv.set_aside(&error.to_string())? { LevelMachine::open(kv.clone(), options) } else { Err(error) }
+            if kv.set_aside(&error.to_string())? { open() } else { Err(error) }
         }
         opened => opened,
     }

@@ -1,10 +1,11 @@
 //! An in-memory overlay on read-only key-value data.
 
-use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, ScanRange};
+use coracle_level::machine::{LevelMachine, LevelOptions};
+use coracle_storage::{KvBatch, KvOp, KvRoles, KvStore, Page, Result, RowEngine, ScanRange, scan_with_changes};
 use parking_lot::RwLock;
 
 /// A stopped node's key-value data, with later changes kept in memory. Nothing is written to the node's store.
@@ -36,6 +37,11 @@ impl Overlay {
     }
 }
 
+/// Returns an empty engine, for tables outside a node.
+pub(crate) fn engine_in_memory() -> Result<Box<dyn RowEngine>> {
+    Ok(Box::new(LevelMachine::open(Arc::new(Overlay::empty()), LevelOptions::default())?))
+}
+
 impl KvStore for Overlay {
     fn applied(&self) -> Result<Option<Index>> {
         Ok(self.0.read().applied)
@@ -62,19 +68,8 @@ impl KvStore for Overlay {
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         let state = self.0.read();
-        let mut rest = range.clone();
-        while !rest.is_empty() {
-            let page = state.base.as_ref().map_or(Ok(Page::new()), |base| base.scan(&rest, count_max, bytes_max))?;
-            let last = page.last().map(|(key, _)| key.clone());
-            let merged = merge(page, &state.changes, &until(&rest, last.as_ref()), count_max, bytes_max);
-            if !merged.is_empty() || last.is_none() {
-                return Ok(merged);
-            }
-            // Every row on this page is deleted.
-            let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-            *if rest.reverse { &mut rest.to } else { &mut rest.from } = after;
-        }
-        Ok(Page::new())
+        let base = |rest: &_| state.base.as_ref().map_or(Ok(Page::new()), |base| base.scan(rest, count_max, bytes_max));
+        scan_with_changes(&state.changes, range, count_max, bytes_max, base)
     }
 
     fn flush(&self) -> Result<Index> {
@@ -101,53 +96,11 @@ impl KvStore for Overlay {
     }
 }
 
-/// Truncates a range at the last key that the base returned, in scan order.
-fn until(range: &ScanRange, last: Option<&Bytes>) -> ScanRange {
-    let Some(last) = last.cloned().map(Bound::Included) else { return range.clone() };
-    if range.reverse { ScanRange { from: last, ..range.clone() } } else { ScanRange { to: last, ..range.clone() } }
-}
-
-/// Merges the base's first rows in a range with their changes, within the scan limits.
-fn merge(
-    page: Page,
-    changes: &BTreeMap<Bytes, Option<Bytes>>,
-    range: &ScanRange,
-    count_max: usize,
-    bytes_max: usize,
-) -> Page {
-    let changed = changes.range((range.from.clone(), range.to.clone()));
-    let changed: Box<dyn Iterator<Item = (&Bytes, &Option<Bytes>)>> =
-        if range.reverse { Box::new(changed.rev()) } else { Box::new(changed) };
-    let mut page = page.into_iter().peekable();
-    let mut changed = changed.peekable();
-    let mut rows = Page::new();
-    let mut bytes = 0;
-    while rows.len() < count_max && (rows.is_empty() || bytes < bytes_max) {
-        let order = match (page.peek(), changed.peek()) {
-            (Some((row, _)), Some((key, _))) if range.reverse => (*key).cmp(row),
-            (Some((row, _)), Some((key, _))) => row.cmp(key),
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            (None, None) => break,
-        };
-        // A change replaces the base row with the same key.
-        let unchanged = if order.is_le() { page.next() } else { None };
-        let change = if order.is_ge() { changed.next() } else { None };
-        let row = match change {
-            Some((key, value)) => value.clone().map(|value| (key.clone(), value)),
-            None => unchanged,
-        };
-        if let Some((key, value)) = row {
-            bytes += key.len() + value.len();
-            rows.push((key, value));
-        }
-    }
-    rows
-}
-
 #[cfg(test)]
 #[cfg(feature = "memory")]
 mod tests {
+    use std::ops::Bound;
+
     use coracle_core::GroupId;
     use coracle_storage::Store;
     use coracle_storage_memory::MemoryStore;

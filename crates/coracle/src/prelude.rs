@@ -6,7 +6,8 @@ pub use coracle_storage::{InMemory, Machine, StateMachine};
 pub use crate::{
     Builder, Consistency, Groups, JoinRole, Node,
     typed::{
-        ApplyContext, Connection, Timers, Typed, TypedError, TypedExternal, TypedExternalState, TypedHandle,
-        TypedMachine,
+        ApplyContext, Connection, TableKey, Tables, Timers, Typed, TypedError, TypedExternal, TypedExternalState,
+        TypedHandle, TypedMachine,
+        tables::{Prefix, Single, Table},
     },
 };

@@ -39,10 +39,10 @@ pub enum ClusterFormat {
     V0_1_4 = 19,
     /// Adds [dated time entries](crate::Entry::dated_time), the [archive record](crate::Membership::archive_record),
     /// and the expiry of idle sessions' replies. Typed state machines gain runs, callers, wall time, a random seed and
-    /// announced commands. In the key-value store, TTLs count outages and may exceed ten years, keyspace events are
-    /// disabled by default, and a doubtful majority rebuilds no replica. This format is a draft, whose number changes
-    /// whenever its contents do.
-    V0_2_0 = 24,
+    /// announced commands, and may have tables. In the key-value store, TTLs count outages and may exceed ten years,
+    /// keyspace events are disabled by default, and a doubtful majority rebuilds no replica. This format is a draft,
+    /// whose number changes whenever its contents do.
+    V0_2_0 = 25,
 }
 
 impl ClusterFormat {
@@ -58,7 +58,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
-            24 => Some(ClusterFormat::V0_2_0),
+            25 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }

@@ -21,6 +21,7 @@ mod side_messages;
 mod source;
 mod store_messages;
 mod stores;
+mod tables;
 mod typed;
 mod untyped;
 
@@ -94,6 +95,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "tcp_stream", body: coracle_transport_tcp::fuzzing::stream, seeds: peers::stream_seeds },
     Target { name: "typed_calls", body: calls::calls, seeds: calls::seeds },
     Target { name: "typed_machine", body: typed::typed, seeds: typed::seeds },
+    Target { name: "typed_tables", body: tables::tables, seeds: tables::seeds },
     Target { name: "typed_transcoder", body: untyped::transcode, seeds: untyped::seeds },
 ];
 

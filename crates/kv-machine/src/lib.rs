@@ -40,6 +40,7 @@ mod read;
 mod rebuild;
 mod recognize;
 mod roles;
+mod row_engine;
 mod salvage;
 mod sessions;
 mod size;

@@ -15,6 +15,7 @@
 //! frames.
 
 use std::{
+    collections::VecDeque,
     io::Read,
     ops::Bound,
     sync::{Arc, LazyLock},
@@ -75,6 +76,8 @@ pub(super) struct Source {
     version: u8,
     /// Part that comes next, or `None` after the last frame.
     rest: Option<Rest>,
+    /// Key ranges whose current values follow those in `rest`.
+    later_keys: VecDeque<KeyRange>,
     /// A copy of the tables, because they are not versioned.
     tables: TableRows,
     /// Number of table rows that were written.
@@ -109,6 +112,7 @@ impl Source {
             pin: Arc::new(pin),
             version: if machine.format < V0_1_1 { FIRST_VERSION } else { VERSION },
             rest: Some(Rest::Values(KeyRange::ALL)),
+            later_keys: VecDeque::new(),
             tables: Arc::new(LazyLock::new(Box::new(|| tables.collect()))),
             table_rows: 0,
             garbage: machine.garbage.queued_rows(),
@@ -116,6 +120,11 @@ impl Source {
             writer: Writer::default(),
             has_begun: false,
         }
+    }
+
+    /// Omits the current values outside these ascending ranges.
+    pub(super) fn only(self, ranges: impl Iterator<Item = KeyRange>) -> Source {
+        Source { rest: Some(Rest::Values(KeyRange::NONE)), later_keys: ranges.collect(), ..self }
     }
 
     /// Makes the source hash the rows that it reads.
@@ -129,22 +138,13 @@ impl Source {
         self.writer.digest.as_ref().map(|digest| digest.digest128())
     }
 
-    /// Checks that the store still holds the snapshot's state. If so, everything read before the check came from that
-    /// state.
-    fn check_pin(&self) -> Result<()> {
-        if !probes::SNAPSHOT_STATE_REPLACED.finds(!self.pin.is_valid()) {
-            return Ok(());
-        }
-        Err(StorageError::Stopped("an installed snapshot replaced the state during this snapshot".to_owned()))
-    }
-
     /// Adds the next current values. Returns the remaining key range.
     fn write_values(&mut self, rest: &KeyRange, bytes_max: usize, out: &mut BytesMut) -> Result<KeyRange> {
         let pinned = PinnedRevision { revision: self.pin.revision, pins: &self.pin.pins };
         let limits = PageLimits { entries: PIECE_ROWS_MAX, bytes: bytes_max, values: true };
         let view = View { kv: &*self.kv, pinned: Some(pinned), expired_at: None, hidden: &self.hidden.clears };
         let (entries, more) = read::page(view, rest, limits)?;
-        self.check_pin()?;
+        self.pin.check()?;
         let left = match entries.last() {
             Some((last, _)) if more => rest.split(last, false).1,
             _ => KeyRange::NONE,
@@ -164,7 +164,7 @@ impl Source {
     /// Adds the next hidden values. Returns the next part.
     fn write_hidden(&mut self, out: &mut BytesMut) -> Result<Rest> {
         let page = self.hidden.next_page(&*self.kv, &self.pin.pins);
-        self.check_pin()?;
+        self.pin.check()?;
         let page = page?;
         self.writer.push_rows(page.as_deref().unwrap_or_default(), out);
         Ok(if page.is_some() { Rest::Hidden } else { self.after_hidden() })
@@ -177,7 +177,7 @@ impl Source {
     /// Adds the next replaced values. Returns the remaining row range.
     fn write_history(&mut self, rest: ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let rows = layout::scan(&*self.kv, &rest, SCAN_ROWS, SCAN_BYTES)?;
-        self.check_pin()?;
+        self.pin.check()?;
         let left = rows.last().map(|(last, _)| ScanRange { from: Bound::Excluded(last.clone()), ..rest });
         let mut page = Page::new();
         drop(self.pin.pins.lock_write());
@@ -189,7 +189,7 @@ impl Source {
                 page.push((row, bytes));
             }
         }
-        self.check_pin()?;
+        self.pin.check()?;
         self.writer.push_rows(&page, out);
         Ok(left)
     }
@@ -197,7 +197,7 @@ impl Source {
     /// Adds the next rows in a range. Returns the remaining row range.
     fn write_range(&mut self, rest: &ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let mut rows = layout::scan(&*self.kv, rest, SCAN_ROWS, SCAN_BYTES)?;
-        self.check_pin()?;
+        self.pin.check()?;
         let left = rows.last().map(|(last, _)| ScanRange { from: Bound::Excluded(last.clone()), ..rest.clone() });
         rows.retain(|(row, value)| {
             row[0] != history::CHANGE
@@ -232,6 +232,7 @@ impl Source {
         Ok(Some(match rest {
             Rest::Values(keys) => match self.write_values(&keys, self.writer.frame_bytes, out)? {
                 left if !left.is_empty() => Rest::Values(left),
+                _ if let Some(keys) = self.later_keys.pop_front() => Rest::Values(keys),
                 _ if self.hidden.clears.is_empty() => self.after_hidden(),
                 _ => Rest::Hidden,
             },

@@ -98,7 +98,10 @@ pub(crate) fn internal(
             method.arguments().count() == 1,
             "a timer method takes `&mut self` and the due key, may take `&mut ApplyContext`, and returns nothing",
         ),
-        _ => (method.parameters.is_empty(), "a migration takes only `&mut self`, and returns nothing"),
+        _ => (
+            method.arguments().count() == 0,
+            "a migration takes `&mut self`, may take `&mut ApplyContext`, and returns nothing",
+        ),
     };
     let is_valid = has_shape && is_mutable && types::display(&method.returns) == "()";
     if is_valid { Ok(()) } else { Err(Error::new_spanned(&function.sig, message)) }

@@ -5,11 +5,12 @@ mod check;
 mod client;
 mod machine;
 mod model;
+mod tables;
 mod types;
 
 use proc_macro2::{Span, TokenStream};
 use quote::quote;
-use syn::{Error, Item};
+use syn::{DeriveInput, Error, Item};
 
 /// Implements `TypedMachine` from an `impl` block, and generates a client. This is `coracle::machine`.
 #[proc_macro_attribute]
@@ -21,6 +22,40 @@ pub fn machine(arguments: proc_macro::TokenStream, item: proc_macro::TokenStream
 #[proc_macro_attribute]
 pub fn client_machine(arguments: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
     expand(&quote!(::coracle_client::typed), arguments.into(), item.into()).into()
+}
+
+/// Keeps a state on the node's storage. Each field must be a `Table`, a `Single` or `Timers`.
+///
+/// A field is stored under its own name, unless it has `#[table(name = "...")]`.
+#[proc_macro_derive(Tables, attributes(table))]
+pub fn derive_tables(item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    derive(tables::state, &quote!(::coracle::typed), item)
+}
+
+/// Keeps a state on the node's storage, for a crate that depends only on `coracle-client`.
+#[proc_macro_derive(ClientTables, attributes(table))]
+pub fn derive_client_tables(item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    derive(tables::state, &quote!(::coracle_client::typed), item)
+}
+
+/// Lets a newtype be a table's key. It is stored and ordered like the key that it wraps.
+#[proc_macro_derive(TableKey)]
+pub fn derive_table_key(item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    derive(tables::key, &quote!(::coracle::typed), item)
+}
+
+/// Lets a newtype be a table's key, for a crate that depends only on `coracle-client`.
+#[proc_macro_derive(ClientTableKey)]
+pub fn derive_client_table_key(item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    derive(tables::key, &quote!(::coracle_client::typed), item)
+}
+
+fn derive(
+    generate: fn(&TokenStream, &DeriveInput) -> syn::Result<TokenStream>,
+    typed: &TokenStream,
+    item: proc_macro::TokenStream,
+) -> proc_macro::TokenStream {
+    syn::parse(item).and_then(|input| generate(typed, &input)).unwrap_or_else(Error::into_compile_error).into()
 }
 
 /// Expands the attribute. `typed` is the path of the module with the traits.

@@ -47,7 +47,7 @@ pub(crate) fn generate(typed: &TokenStream, machine: &Machine) -> TokenStream {
     let descriptions =
         descriptions.chain(queries.iter().map(|method| describe(typed, machine, method, &quote!(query))));
     let [context, input] = ["context", "input"].map(local);
-    let versions = versions(machine, &command);
+    let versions = versions(typed, machine, &command);
     let wake = wake(typed, machine);
     let no_lints = no_lints();
     quote! {
@@ -146,8 +146,8 @@ fn describe(typed: &TokenStream, machine: &Machine, method: &Method, constructor
     }
 }
 
-/// Generates `VERSION`, `command_version`, `is_retired` and `migrate`.
-fn versions(machine: &Machine, kind: &Ident) -> TokenStream {
+/// Generates `VERSION`, `command_version`, `is_retired` and the migrations.
+fn versions(typed: &TokenStream, machine: &Machine, kind: &Ident) -> TokenStream {
     let Machine { commands, migrations, .. } = machine;
     let input = local("input");
     let of_arguments = commands.iter().flat_map(Method::arguments).filter_map(|argument| argument.since);
@@ -164,7 +164,14 @@ fn versions(machine: &Machine, kind: &Ident) -> TokenStream {
         quote!(#kind::#variant { #(ref #added,)* .. } => #since #(.max(if #added.is_some() { #versions } else { 1 }))*,)
     });
     let retired = commands.iter().filter(|command| command.is_retired).map(Method::variant);
-    let migrated = migrations.iter().map(|(version, Method { ident, .. })| quote!(#version => Self::#ident(self),));
+    let context = local("context");
+    let [plain, with_context] = [true, false].map(|is_plain| {
+        let migrations = migrations.iter().filter(move |(_, method)| method.parameters.is_empty() == is_plain);
+        migrations.map(|(version, method)| {
+            let call = call(method, |argument| argument.ident.clone());
+            quote!(#version => #call,)
+        })
+    });
     quote! {
         const VERSION: u32 = #highest;
 
@@ -177,7 +184,11 @@ fn versions(machine: &Machine, kind: &Ident) -> TokenStream {
         }
 
         fn migrate(&mut self, #input: u32) {
-            match #input { #(#migrated)* _ => {} }
+            match #input { #(#plain)* _ => {} }
+        }
+
+        fn migrated(&mut self, #input: u32, #context: &mut #typed::ApplyContext) {
+            match #input { #(#with_context)* _ => {} }
         }
     }
 }

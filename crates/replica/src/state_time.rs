@@ -9,7 +9,7 @@ use std::{
 };
 
 use coracle_core::LogTime;
-use coracle_storage::{ExpiringKeys, MachineKind, StateMachine};
+use coracle_storage::{ExpiringKeys, StateMachine};
 
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
@@ -62,7 +62,7 @@ impl StateTime {
         if let Some(keys) = machine.timed().and_then(|timed| timed.expiring_keys()) {
             time.0.expiring_keys.get_or_init(|| Keys(keys));
         }
-        time.0.reads_wall_time.store(machine.kind() == MachineKind::Typed, Ordering::Relaxed);
+        time.0.reads_wall_time.store(machine.kind().is_typed(), Ordering::Relaxed);
         time.update(machine);
         time
     }

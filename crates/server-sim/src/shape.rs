@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The workloads that use the embedded application.
-pub(crate) const IN_APPLICATION: [Name; 3] = [Name::Ledgers, Name::Journal, Name::Deploys];
+pub(crate) const IN_APPLICATION: [Name; 4] = [Name::Ledgers, Name::Journal, Name::Deploys, Name::Accounts];
 /// The workloads that use the service.
 pub(crate) const IN_SERVICE: [Name; 2] = [Name::Service, Name::Jobs];
 
@@ -398,6 +398,10 @@ impl Shape {
 
     pub(crate) fn has_notebook(&self) -> bool {
         self.workloads.contains(&Name::Deploys)
+    }
+
+    pub(crate) fn has_accounts(&self) -> bool {
+        self.workloads.contains(&Name::Accounts)
     }
 
     pub(crate) fn has_service(&self) -> bool {

@@ -44,6 +44,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod changes;
 mod checksum;
 mod consistency;
 mod disk_policy;
@@ -60,6 +61,7 @@ mod machine_id;
 mod own_log;
 mod required_files;
 mod roles;
+mod row_engine;
 mod shape;
 mod snapshot;
 mod store;
@@ -77,6 +79,7 @@ pub mod internal;
 #[cfg(feature = "rows")]
 mod rows;
 
+pub use changes::scan_with_changes;
 pub use consistency::Consistency;
 pub use disk_policy::{DiskMeasurement, Growth};
 pub use error::{Result, StorageError};
@@ -95,8 +98,9 @@ pub use own_log::OwnLog;
 pub use required_files::RequiredFiles;
 pub use roles::{
     BackgroundWrites, Closable, CountKeys, DeleteGroups, ExpiringKeys, Health, KvFiles, KvRepair, KvRoles,
-    MachineRoles, Prefetch, Rebuild, Rebuildable, RemoteStore, StoreRoles, Streamed, Timed, Volume,
+    MachineRoles, Prefetch, Rebuild, Rebuildable, RemoteStore, StoreRoles, Streamed, TableMachine, Timed, Volume,
 };
+pub use row_engine::{PinnedRows, RowEngine};
 #[cfg(feature = "rows")]
 pub use rows::Rows;
 #[cfg(feature = "rows")]

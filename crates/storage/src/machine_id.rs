@@ -14,6 +14,15 @@ pub enum MachineKind {
     Custom,
     /// An application's typed state machine, whose commands carry sessions and versions.
     Typed,
+    /// A typed state machine whose state is in tables.
+    Tables,
+}
+
+impl MachineKind {
+    /// Returns whether the commands are a typed state machine's, wherever it keeps its state.
+    pub fn is_typed(self) -> bool {
+        matches!(self, MachineKind::Typed | MachineKind::Tables)
+    }
 }
 
 /// Identifies a state machine. Nodes store it with each group's data, and check it at startup, bootstrap and join.
@@ -53,6 +62,8 @@ impl fmt::Display for MachineId {
             (MachineKind::Custom, Some(name)) => write!(f, "the custom state machine {name:?}"),
             (MachineKind::Typed, None) => f.write_str("a typed state machine"),
             (MachineKind::Typed, Some(name)) => write!(f, "the typed state machine {name:?}"),
+            (MachineKind::Tables, None) => f.write_str("a state machine with tables"),
+            (MachineKind::Tables, Some(name)) => write!(f, "the state machine {name:?} with tables"),
         }
     }
 }

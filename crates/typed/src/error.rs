@@ -45,6 +45,22 @@ pub enum TypedError {
         /// Size of the command in bytes.
         got: u64,
     },
+    /// The request has exceeded a limit of [tables](crate::tables), and has changed nothing.
+    #[error("{0}")]
+    Limit(String),
+    /// The command would have made the tables larger than their quota, and has changed nothing. Commands that do not
+    /// grow them still work.
+    #[error("quota exceeded: the tables would have {size} bytes, maximum {quota}; delete rows, or raise the quota")]
+    QuotaExceeded {
+        /// The quota in bytes.
+        quota: u64,
+        /// The size that the command would have led to.
+        size: u64,
+    },
+    /// The command would have made the tables larger while most disks are at their reserve, and has changed nothing.
+    /// Commands that do not grow them still work.
+    #[error("not enough disk space on a majority of the nodes; delete rows, or enlarge the disks")]
+    LowSpace,
     /// A command, query or answer could not be serialized or deserialized.
     #[error("{0}")]
     Codec(String),

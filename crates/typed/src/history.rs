@@ -139,7 +139,10 @@ pub(crate) struct History {
 impl History {
     /// Creates an empty buffer for a state whose last change was at index `changed`.
     pub(crate) fn after(changed: Index) -> History {
-        History { known_from: if changed == Index::ZERO { changed } else { changed.next() }, ..History::default() }
+        History {
+            known_from: if changed == Index::ZERO { changed } else { Index(changed.0.saturating_add(1)) },
+            ..History::default()
+        }
     }
 
     /// Appends a batch. Older changes are first evicted down to `bytes_max`, so that a reader can see the whole batch.

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::SystemTime,
 };
@@ -68,6 +68,8 @@ pub struct Status {
     pub initial: Initial,
     /// The key-value store's record.
     pub store: StoreRecord,
+    /// The quota on the tables' size.
+    pub quota: Option<u64>,
     /// The commands that members have announced with their versions.
     pub(crate) described: BTreeMap<NodeId, Bytes>,
     /// The cluster that has last added to the random seed.
@@ -105,6 +107,8 @@ pub struct Link {
     pub(crate) is_rehearsing: AtomicBool,
     pub(crate) fault: OnceLock<String>,
     pub(crate) is_recovering: AtomicBool,
+    /// The size of the tables' keys and rows, if the state has tables.
+    table_bytes: OnceLock<AtomicU64>,
 }
 
 impl Link {
@@ -134,6 +138,7 @@ impl Link {
             is_rehearsing: AtomicBool::new(false),
             fault: OnceLock::new(),
             is_recovering: AtomicBool::new(false),
+            table_bytes: OnceLock::new(),
         })
     }
 
@@ -162,9 +167,24 @@ impl Link {
         Some(self.name).filter(|name| !name.is_empty())
     }
 
-    /// Returns whether the state machine lists its methods, so that it needs the [context](Link::has_context).
-    pub fn has_methods(&self) -> bool {
-        !self.signatures.is_empty()
+    /// Returns whether the state machine needs the [context](Link::has_context), because it lists methods or has
+    /// tables.
+    pub fn needs_context(&self) -> bool {
+        !self.signatures.is_empty() || self.has_tables()
+    }
+
+    /// Returns whether the state is in tables.
+    pub fn has_tables(&self) -> bool {
+        self.table_bytes.get().is_some()
+    }
+
+    /// Returns the total size of the tables' keys and rows, if the state has tables.
+    pub fn table_bytes(&self) -> Option<u64> {
+        Some(self.table_bytes.get()?.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn publish_table_bytes(&self, bytes: u64) {
+        self.table_bytes.get_or_init(AtomicU64::default).store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the highest version that this code supports.

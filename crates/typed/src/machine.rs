@@ -4,9 +4,10 @@ use std::{error::Error, io::Read};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{ApplyContext, Method};
+use crate::{ApplyContext, Method, tables::failure::is_error};
 
-/// An in-memory state machine with typed commands and queries. Wrap it in [`Typed`](crate::Typed) to replicate it.
+/// A state machine with typed commands and queries, in memory or in [tables](crate::tables). Wrap it in
+/// [`Typed`](crate::Typed) to replicate it.
 ///
 /// The attribute `#[coracle::machine]` implements this trait from ordinary methods.
 ///
@@ -79,6 +80,20 @@ pub trait TypedMachine: Send + 'static {
     /// [migrates early](crate::Typed::migrate_early). From then on, older code can no longer run the group.
     fn migrate(&mut self, version: u32) {
         let _ = version;
+    }
+
+    /// Follows each call to [`migrate`](TypedMachine::migrate), with the entry's context. Use it to set a timer that
+    /// converts a large state in steps.
+    fn migrated(&mut self, version: u32, context: &mut ApplyContext) {
+        let _ = (version, context);
+    }
+
+    /// Returns whether a reply reports an error, so that its command's changes to [tables](crate::tables) and its
+    /// wake-up requests are discarded. A state in memory keeps them.
+    ///
+    /// The default recognizes an `Err`, also inside a newtype, a `Some`, or an enum variant with one unnamed field.
+    fn is_failure(reply: &Self::Reply) -> bool {
+        is_error(reply)
     }
 }
 

@@ -88,6 +88,9 @@ fn failure(error: CallError) -> Failure {
         TypedError::Refused(_)
         | TypedError::UnsupportedVersion { .. }
         | TypedError::TooLarge { .. }
+        | TypedError::Limit(_)
+        | TypedError::LowSpace
+        | TypedError::QuotaExceeded { .. }
         | TypedError::Skipped => Failure::new(Code::Refused, text),
         TypedError::ClusterChanged(_) | TypedError::WrongMachine { .. } => Failure::new(Code::Configuration, text),
         _ => Failure::new(Code::Internal, text),

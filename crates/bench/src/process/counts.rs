@@ -27,8 +27,8 @@ const LONE_FACTOR: usize = 16;
 const REQUESTS: [Request; 7] = [
     Request::of::<TypedNodes<Inline>>("typed", 64, Cost { instructions: 5_400.0, allocations: 6.0 }),
     Request::of::<TypedNodes<Inline>>("lone-typed", 1, Cost { instructions: 57_270.0, allocations: 22.0 }),
-    Request::of::<CalledNodes<ByHand>>("by-hand", 64, Cost { instructions: 9_000.0, allocations: 9.0 }),
-    Request::of::<CalledNodes<Generated>>("generated", 64, Cost { instructions: 9_000.0, allocations: 9.0 }),
+    Request::of::<CalledNodes<ByHand>>("by-hand", 64, Cost { instructions: 9_300.0, allocations: 6.0 }),
+    Request::of::<CalledNodes<Generated>>("generated", 64, Cost { instructions: 9_300.0, allocations: 6.0 }),
     Request::of::<KeyNodes<Put>>("put", 64, Cost { instructions: 32_800.0, allocations: 26.3 }),
     Request::of::<KeyNodes<Get>>("get", 64, Cost { instructions: 10_900.0, allocations: 10.0 }),
     Request::of::<KeyNodes<Scan>>("scan", 64, Cost { instructions: 82_000.0, allocations: 98.0 }),

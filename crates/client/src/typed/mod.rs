@@ -13,10 +13,11 @@ use coracle_level::{
     internal::{SESSION_PENDING, SessionHost, SessionPool, retry},
     store::{IdempotencyKey, SessionId},
 };
+pub use coracle_macros::{ClientTableKey as TableKey, ClientTables as Tables};
 use coracle_typed::internal::{Encoding, decode_answer, encode_command, encode_query};
 pub use coracle_typed::{
-    ApplyContext, Argument, Caller, CommandCall, Connection, Method, Permit, Protocol, QueryCall, Timers, TypedError,
-    TypedMachine, Watch, internal::Consistency,
+    ApplyContext, Argument, Caller, CommandCall, Connection, Method, Permit, Protocol, QueryCall, State, StateLayout,
+    Timers, TypedError, TypedMachine, Watch, internal::Consistency, tables,
 };
 use tonic::Response;
 

@@ -13,7 +13,7 @@ use coracle_typed::{
 use crate::{
     pb::{
         self,
-        typed_response::{Outcome, Skipped, UnsupportedVersion},
+        typed_response::{LowSpace, Outcome, QuotaExceeded, Skipped, UnsupportedVersion},
     },
     wire::{read_at_from_wire, read_at_to_wire},
 };
@@ -69,6 +69,9 @@ pub fn outcome_to_wire(outcome: std::result::Result<Bytes, TypedError>) -> Resul
         Err(TypedError::UnsupportedVersion { version, supported, node }) => {
             Outcome::UnsupportedVersion(UnsupportedVersion { version, supported, node_id: node.0 })
         }
+        Err(TypedError::Limit(what)) => Outcome::LimitExceeded(what),
+        Err(TypedError::QuotaExceeded { quota, size }) => Outcome::QuotaExceeded(QuotaExceeded { quota, size }),
+        Err(TypedError::LowSpace) => Outcome::LowSpace(LowSpace {}),
         Err(TypedError::Skipped) => Outcome::Skipped(Skipped {}),
         Err(error) => return Err(Error::Unknown(error.to_string())),
     };
@@ -88,6 +91,9 @@ pub fn outcome_from_wire(response: pb::TypedResponse) -> std::result::Result<Byt
         Some(Outcome::UnsupportedVersion(UnsupportedVersion { version, supported, node_id })) => {
             TypedError::UnsupportedVersion { version, supported, node: NodeId(node_id) }
         }
+        Some(Outcome::LimitExceeded(what)) => TypedError::Limit(what),
+        Some(Outcome::QuotaExceeded(QuotaExceeded { quota, size })) => TypedError::QuotaExceeded { quota, size },
+        Some(Outcome::LowSpace(_)) => TypedError::LowSpace,
         Some(Outcome::Skipped(_)) => TypedError::Skipped,
         _ => TypedError::Unknown("the node sent an unknown kind of response; upgrade the client".to_owned()),
     })

@@ -7,7 +7,7 @@ use coracle_core::{EntryBatch, EntryKind, Index, SnapshotMeta};
 use coracle_level::Error;
 use coracle_node::SubscriptionError;
 use coracle_replica::Consistency;
-use coracle_storage::{MachineKind, SnapshotSource, SnapshotStore, StorageError};
+use coracle_storage::{SnapshotSource, SnapshotStore, StorageError};
 use coracle_typed::{
     internal::Encoding,
     wire::{Ineffective, Query, RUN_COMMANDS_MAX, Response},
@@ -84,7 +84,7 @@ pub async fn read_log(node: &Node, mut from: Index) -> Result<LogPage, Error> {
 }
 
 async fn catch_up(node: &Node) -> Result<Index, Error> {
-    if node.group().machine_id().kind != MachineKind::Typed {
+    if !node.group().machine_id().kind.is_typed() {
         return Err(Error::Unsupported("this node has no typed state machine".to_owned()));
     }
     node.group().catch_up().await.map_err(unavailable)
@@ -147,7 +147,7 @@ impl StoredData {
     /// Fails if there is no data, if the node is running, or if the data belongs to another state machine.
     pub fn open(url: &StorageUrl, name: &str) -> Result<StoredData, RecoveryError> {
         let opened = keep_owner(url, OpenedStore::open(url, &StoreOptions::default()))?;
-        opened.check_typed(name).map(|_| StoredData(opened))
+        opened.check_typed(name, None).map(|_| StoredData(opened))
     }
 
     /// Returns whether an interrupted recovery has already added its new cluster to the log.

@@ -165,7 +165,7 @@ impl<R: Read> Decoder<R> {
         }
         let unreadable = |_| invalid("its header cannot be decoded; a newer version may have written it");
         let header = Header::decode(&decoder.frame()?).map_err(unreadable)?;
-        if decoder.has_store && (header.origin.is_none() || header.machine.kind != MachineKind::Typed) {
+        if decoder.has_store && (header.origin.is_none() || !header.machine.kind.is_typed()) {
             return Err(invalid(format!("version {VERSION_WITH_STORE} requires a typed state machine")));
         }
         if let Some(Origin { index, term, .. }) = header.origin

@@ -1,6 +1,7 @@
 //! Backups, restores, and recovery from quorum loss.
 
 mod backup;
+mod conversion;
 mod destination;
 mod directory;
 mod dump;
@@ -51,6 +52,7 @@ use coracle_storage::StorageError;
 
 pub use self::{
     backup::{Backup, BackupError},
+    conversion::convert_backup,
     groups::{Recovery, RestoredGroup, StoredGroup},
     restore::{RestoredCluster, restore, restore_at},
     stopped_node::{BackupReader, StoppedNode},

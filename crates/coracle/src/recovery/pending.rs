@@ -52,8 +52,9 @@ impl PendingRestore {
     }
 
     /// Makes the restore refuse any backup that the typed state machine with this name could not open.
-    pub fn require_typed(&mut self, name: &str) {
-        self.machine = Some(MachineId::new(MachineKind::Typed, Some(name.to_owned())));
+    pub fn require_typed(&mut self, name: &str, needs_tables: bool) {
+        let kind = if needs_tables { MachineKind::Tables } else { MachineKind::Typed };
+        self.machine = Some(MachineId::new(kind, Some(name.to_owned())));
     }
 }
 

@@ -21,7 +21,7 @@ use coracle_typed::{
 use super::{
     Position, RecoveryError, RestoredGroup,
     new_cluster::{FirstSnapshot, Target, group_id, membership_entry, reserve},
-    replay::{self, apply_log, before_fillers, has_command, open_key_values, readable_end},
+    replay::{self, apply_log, before_fillers, has_command, open_key_values, open_tables, readable_end},
     restore::create_empty_store,
     start_position,
     stopped_node::BackupReader,
@@ -68,7 +68,7 @@ pub(super) fn load_survivor(
     let owner = check_owner(target, group, custom.as_deref_mut())?;
     let is_custom = custom.is_some();
     let mut machine = match custom {
-        Some(custom) => custom,
+        Some(mut custom) => open_tables(&*store, group, &mut *custom).map(|_| custom)?,
         None => Box::new(open_key_values(&*store, group)?.0),
     };
     let link = Link::of(&mut *machine).inspect(|link| link.set_recovering());

@@ -127,6 +127,17 @@ pub(super) fn open_key_values(
     Ok((LevelMachine::open(Arc::new(data), LevelOptions::default())?, damage))
 }
 
+/// Gives a state machine the stopped group's tables, if it has any. See [`open_key_values`] for the result.
+pub(super) fn open_tables(
+    store: &dyn Store,
+    group: GroupId,
+    machine: &mut dyn StateMachine,
+) -> Result<Option<String>, StorageError> {
+    let Some(tables) = machine.tables() else { return Ok(None) };
+    let (engine, damage) = open_key_values(store, group)?;
+    tables.attach(Box::new(engine)).map(|()| damage)
+}
+
 /// Runs a start's recovery on the stored data if that holds a received snapshot. The log may already begin after the
 /// snapshot, and an overlay cannot see it.
 fn finish_installation(store: &dyn Store, group: GroupId, kv: &Arc<dyn KvStore>) -> Result<(), StorageError> {

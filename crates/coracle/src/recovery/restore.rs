@@ -190,7 +190,7 @@ pub(super) fn new_target(store: Arc<dyn Store>, place: String) -> Result<Target,
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Accepted<'a> {
     AnyMachine,
-    /// Only those that this state machine can open.
+    /// Only those of the typed state machine with this name, in memory or in tables.
     Machine(&'a MachineId),
     /// Only the key-value store's, which may start at a requested revision.
     KeyValue(Option<Revision>),
@@ -245,7 +245,10 @@ fn fill_group(
             return Err(RecoveryError::CustomMachine { place: "the backup".to_owned(), machine });
         }
         Accepted::KeyValue(requested) => requested,
-        Accepted::Machine(expected) if !expected.may_open(&machine) => {
+        Accepted::Machine(expected)
+            if ![expected.kind, MachineKind::Tables].contains(&machine.kind)
+                || machine.name.as_ref().is_some_and(|_| machine.name != expected.name) =>
+        {
             let expected = expected.clone();
             return Err(BuildError::from(Configuration::StateMachine { group, found: machine, expected }).into());
         }
@@ -257,9 +260,7 @@ fn fill_group(
         let membership = target.new_membership(origin.format)?;
         let last = Position { index: origin.index.max(target.issued), term: origin.term };
         let start = start_position(last, None, SystemTime::now())?;
-        let mut frames = Frames { decoder: Some(&mut decoder), piece: Bytes::new(), failure: None };
-        let copied = snapshot.copy_state(&mut frames, [origin.cluster, membership.cluster], start);
-        frames.failure.map_or(copied, Err)?;
+        Frames::pass(&mut decoder, |frames| snapshot.copy_state(frames, [origin.cluster, membership.cluster], start))?;
         (membership, origin.index, start, None)
     } else {
         let state = target.holds_state.then(|| store.kv(group)).transpose()?.filter(|kv| kv.roles().incoming.is_some());
@@ -343,12 +344,24 @@ pub(super) fn create_empty_store(target: &mut Target, group: GroupId, format: u3
 }
 
 /// Reads a backup's frames as one snapshot.
-struct Frames<'a, R> {
+pub(super) struct Frames<'a, R> {
     /// `None` after the last frame.
     decoder: Option<&'a mut Decoder<R>>,
     piece: Bytes,
     /// The cause, which the reader's own error would obscure.
     failure: Option<RecoveryError>,
+}
+
+impl<R: Read> Frames<'_, R> {
+    /// Passes the snapshot to `read`.
+    pub(super) fn pass(
+        decoder: &mut Decoder<R>,
+        read: impl FnOnce(&mut dyn Read) -> Result<(), RecoveryError>,
+    ) -> Result<(), RecoveryError> {
+        let mut frames = Frames { decoder: Some(decoder), piece: Bytes::new(), failure: None };
+        let result = read(&mut frames);
+        frames.failure.map_or(result, Err)
+    }
 }
 
 impl<R: Read> Read for Frames<'_, R> {

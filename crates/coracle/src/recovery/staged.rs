@@ -135,7 +135,7 @@ impl StagedState {
 /// # Errors
 /// Fails if the files cannot be created.
 #[cfg(feature = "file-redb")]
-pub fn temporary_key_values(directory: &std::path::Path) -> Result<Box<dyn StateMachine>, RecoveryError> {
+pub fn temporary_key_values(directory: &std::path::Path) -> Result<Box<dyn coracle_storage::RowEngine>, RecoveryError> {
     use coracle_level::machine::{LevelMachine, LevelOptions};
     use coracle_storage::KvEngine;
     use coracle_storage_redb::{RedbEngine, RedbOptions};

@@ -71,10 +71,13 @@ impl OpenedStore {
         Ok(OpenedStore { store, identity, place, lost })
     }
 
-    /// Returns the identity of the typed state machine with this name, unless the data belongs to another one.
-    pub(super) fn check_typed(&self, name: &str) -> Result<MachineId, RecoveryError> {
-        let expected = MachineId::new(MachineKind::Typed, Some(name.to_owned()));
-        match stored_machine::find(&*self.store, GROUP, None)?.filter(|found| !expected.may_open(found)) {
+    /// Returns the identity of the typed state machine with this name, unless the data belongs to another one. Without
+    /// `kind`, its state may be in memory or in tables.
+    pub(super) fn check_typed(&self, name: &str, kind: Option<MachineKind>) -> Result<MachineId, RecoveryError> {
+        let found = stored_machine::find(&*self.store, GROUP, None)?;
+        let kind = kind.or(found.as_ref().map(|found| found.kind).filter(|kind| kind.is_typed()));
+        let expected = MachineId::new(kind.unwrap_or(MachineKind::Typed), Some(name.to_owned()));
+        match found.filter(|found| !expected.may_open(found)) {
             Some(found) => Err(BuildError::from(Configuration::StateMachine { group: GROUP, found, expected }).into()),
             None => Ok(expected),
         }
@@ -129,16 +132,17 @@ impl StoppedNode {
         mut machine: Box<dyn StateMachine>,
     ) -> Result<StoppedNode, RecoveryError> {
         let opened = OpenedStore::open(url, &StoreOptions::default())?;
-        let typed = Some(opened.check_typed(name)?);
+        let typed = Some(opened.check_typed(name, Some(machine.kind()))?);
         if let Some(link) = Link::of(&mut *machine) {
             link.set_recovering();
             // A replica that the majority has contradicted must not pass for the cluster's state (C29).
             link.comparisons().attach(opened.identity.node, 0);
         }
+        let damaged_state = replay::open_tables(&*opened.store, GROUP, &mut *machine)?;
         let node = opened.load(GROUP, machine)?;
         let has_store = opened.store.log().recover(store_group(GROUP), 0)?.last_index > Index::ZERO;
         let beside = has_store.then(|| opened.load_key_values(store_group(GROUP)).map(Box::new)).transpose()?;
-        opened.finish(StoppedNode { typed, beside, ..node })
+        opened.finish(StoppedNode { typed, beside, damaged_state, ..node })
     }
 
     /// Returns the node's identity.
@@ -243,10 +247,7 @@ impl StoppedNode {
         let log = self.store.log();
         let applied = self.machine.applied().applied;
         // The last entries may be uncommitted, and an external state could not take them back.
-        if self.typed.is_some()
-            && self.machine.is_durable()
-            && applied < replay::before_fillers(&*log, self.group, applied, end)?
-        {
+        if self.machine.external().is_some() && applied < replay::before_fillers(&*log, self.group, applied, end)? {
             return Err(RecoveryError::Unapplied { place: self.place.clone() });
         }
         replay::apply_log(&*log, self.group, &mut *self.machine, end)?;
@@ -278,7 +279,7 @@ pub fn store_beside(node: &mut StoppedNode) -> Option<&mut StoppedNode> {
 }
 
 /// A backup that is already encoded.
-struct Encoded(Box<dyn Read + Send>);
+pub(super) struct Encoded(pub(super) Box<dyn Read + Send>);
 
 impl SnapshotSource for Encoded {
     fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>, StorageError> {

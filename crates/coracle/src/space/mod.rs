@@ -15,16 +15,16 @@ use coracle_level::{
     Error, Result,
     machine::{
         DataSize,
-        internal::SizeFeed,
+        internal::{ComparisonFeed, SizeFeed},
         wire::{decode_administered, encode_quota, growth},
     },
 };
-use coracle_node::{DiskReserve, DiskUsage, RequestError, StartOptions};
+use coracle_node::{DiskReserve, DiskUsage, RequestError, StartOptions, internal::propose_unchecked};
 use coracle_storage::{
     Growth, StorageError, Store, files,
     internal::{DiskPolicy, STORAGE_FAILED, panics},
 };
-use coracle_typed::wire::Command;
+use coracle_typed::wire::{Command, split_no_growth};
 use parking_lot::Mutex;
 
 use crate::{
@@ -59,6 +59,7 @@ pub(crate) struct Space {
     group: GroupId,
     /// `None` for a custom state machine.
     size: Option<SizeFeed>,
+    table_engine: Option<ComparisonFeed>,
     defragmenting: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -80,6 +81,7 @@ impl Space {
             directory: store.directory().map(Path::to_owned),
             group,
             size: machine.size.clone(),
+            table_engine: machine.table_engine.clone(),
             defragmenting: Arc::default(),
         });
         let classify = match machine.changes {
@@ -105,9 +107,9 @@ impl Space {
         self.directory.as_deref().map_or(0, files::directory_bytes)
     }
 
-    /// Shrinks the key-value data, and returns the directory's new size.
-    fn defragment(&self) -> Result<u64> {
-        if self.size.is_some() {
+    /// Shrinks the group's keys or tables.
+    fn defragment(&self) -> Result<()> {
+        if self.size.is_some() || self.table_engine.is_some() {
             let kv = self.store.upgrade().ok_or(Error::Closed)?.kv(self.group);
             kv.and_then(|kv| panics::redact(|| kv.defragment())).map_err(|error| {
                 tracing::error!(%error, "cannot defragment");
@@ -118,14 +120,14 @@ impl Space {
                 Error::Unavailable(format!("cannot defragment: {cause}"))
             })?;
         }
-        thread::sleep(SETTLE_TIME);
-        Ok(self.directory_bytes())
+        Ok(())
     }
 }
 
-/// Nothing tells which of an application's commands would shrink its state.
+/// Nothing tells which of an application's commands would shrink its state, unless the entry forbids growth.
 fn typed_growth(entry: &[u8]) -> Growth {
     match Command::decode(entry) {
+        Some(_) if split_no_growth(entry).0 => Growth::Small,
         Some(Command::Apply { .. } | Command::Run { .. }) => Growth::Any,
         Some(Command::Open(_) | Command::Touch(_)) => Growth::Small,
         _ => Growth::None,
@@ -138,10 +140,18 @@ impl Node {
         self.parts.space.directory.as_deref()
     }
 
-    /// Returns this node's data size and the quota. Returns `None` while old data is being upgraded, or with a custom
-    /// state machine.
+    /// Returns this node's data size and the quota: those of the tables, or else those of the key-value store. Returns
+    /// `None` without either, and while old data is being upgraded.
     pub fn data_size(&self) -> Option<DataSize> {
-        self.key_value_node().parts.space.data_size()
+        let Some((link, bytes)) = self.typed_link().and_then(|link| link.table_bytes().map(|bytes| (link, bytes)))
+        else {
+            return self.key_value_node().parts.space.data_size();
+        };
+        let mut size = DataSize::default();
+        size.bytes = bytes;
+        size.quota = link.status().borrow().quota;
+        size.is_full = size.quota.is_some_and(|quota| bytes >= quota);
+        Some(size)
     }
 
     /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value
@@ -170,19 +180,30 @@ impl Node {
 
     /// Returns how much disk space this node lacks for the snapshot that it needs, if that keeps it from catching up.
     pub fn snapshot_shortage(&self) -> Option<u64> {
-        Some(self.key_value_node().parts.comparisons.as_ref()?.shortage()?.missing_bytes)
+        let feeds = [&self.parts.space.table_engine, &self.key_value_node().parts.comparisons];
+        feeds.into_iter().flatten().find_map(|feed| Some(feed.shortage()?.missing_bytes))
     }
 
     /// Sets or removes the cluster-wide quota on the total size of all keys and values. Works on any node.
     ///
     /// A write that would grow the data beyond the quota fails with [`Error::QuotaExceeded`]. A quota below the current
-    /// size deletes nothing.
+    /// size deletes nothing. A state machine's tables get this quota too, apart from the store beside them.
     ///
     /// # Errors
-    /// Returns [`Error::Unsupported`] with a custom state machine. Otherwise fails like a write.
+    /// Returns [`Error::Unsupported`] without tables or the key-value store. Otherwise fails like a write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
-        let unsupported = || Error::Unsupported("a quota needs the key-value store".to_owned());
+        let unsupported = || Error::Unsupported("a quota needs tables or the key-value store".to_owned());
         let store = self.key_value_node();
+        if self.typed_link().is_some_and(|link| link.has_tables()) {
+            let proposed = propose_unchecked(self.group(), Command::Quota(bytes).encode()).await;
+            proposed.map_err(|error| match error {
+                RequestError::Rejected(reason) => Error::Unavailable(reason.to_string()),
+                error => Error::Unknown(error.to_string()),
+            })?;
+            if store.parts.local.is_none() {
+                return Ok(());
+            }
+        }
         let kv = store.parts.local.as_ref().ok_or_else(unsupported)?;
         decode_administered(&kv.written(store.propose(encode_quota(bytes)).await)?)
     }
@@ -206,10 +227,14 @@ impl Node {
                 return Err(Error::Closed);
             }
         }
-        let space = self.key_value_node().parts.space.clone();
+        let own = self.parts.space.clone();
+        let store = self.running_store().map(|store| store.parts.space.clone());
         let after_bytes = blocking(move || {
             let _running = running;
-            space.defragment()
+            store.map_or(Ok(()), |store| store.defragment())?;
+            own.defragment()?;
+            thread::sleep(SETTLE_TIME);
+            Ok(own.directory_bytes())
         });
         Ok(Defragmented { before_bytes, after_bytes: after_bytes.await? })
     }

@@ -9,7 +9,6 @@ use coracle_transport::Transport;
 use coracle_typed::internal::Link;
 use futures_util::future::{BoxFuture, FutureExt, try_join_all};
 use parking_lot::Mutex;
-use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -102,7 +101,7 @@ impl TestCluster {
     /// Like [`start`](TestCluster::start), but with a typed state machine. `machine` runs at each node's start.
     pub async fn of<M>(nodes: usize, machine: impl Fn() -> M + Send + Sync + 'static) -> TestCluster
     where
-        M: TypedMachine + Serialize + DeserializeOwned,
+        M: TypedMachine + coracle_typed::State,
     {
         TestCluster::start_with(nodes, move |_, builder| builder.state_machine(Typed::new(machine()))).await
     }

@@ -4,6 +4,7 @@ use std::{fs, path::Path, sync::Arc};
 
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogRead};
 use coracle_node::Consistency;
+use coracle_storage::MachineRoles;
 use coracle_typed::{
     Typed, TypedMachine,
     internal::{Dump, Fixture, Link},
@@ -11,7 +12,7 @@ use coracle_typed::{
 };
 
 use super::TestCluster;
-use crate::Node;
+use crate::{Node, overlay::engine_in_memory};
 
 /// Number of attempts to catch all replicas at one index, while the test keeps writing.
 const ATTEMPTS_MAX: usize = 5;
@@ -124,8 +125,15 @@ impl TestCluster {
 /// Panics if the file cannot be read, if a command or the snapshot does not decode, or if the two states differ. The
 /// message shows the first difference.
 #[track_caller]
-pub fn replay_fixture<M: TypedMachine>(path: impl AsRef<Path>, open: impl FnMut() -> Typed<M>) -> M {
+pub fn replay_fixture<M: TypedMachine>(path: impl AsRef<Path>, mut open: impl FnMut() -> Typed<M>) -> M {
     let path = path.as_ref();
+    let open = || {
+        let mut machine = open();
+        if let Some(tables) = machine.tables() {
+            engine_in_memory().and_then(|engine| tables.attach(engine)).unwrap_or_else(|error| panic!("{error}"));
+        }
+        machine
+    };
     let fixture = fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| Fixture::decode(&bytes));
     match fixture.and_then(|fixture| fixture.replay(open)) {
         Ok(machine) => machine,

@@ -218,7 +218,8 @@ async fn record_initial_state(node: &Group, link: &Link) -> Result<(), RequestEr
     if let Some(entry) = link.initial_entry() {
         match propose_unchecked(node, entry).await {
             Ok(_) => catch_up(node).await?,
-            Err(RequestError::TooLarge { .. }) => {}
+            // A snapshot holds a state in memory, but initial rows come only from the log.
+            Err(RequestError::TooLarge { .. }) if !link.has_tables() => {}
             Err(error) => return Err(error),
         }
     }

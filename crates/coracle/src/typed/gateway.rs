@@ -308,8 +308,7 @@ impl Gateway {
         if key.floor >= key.sequence {
             return Err(Error::Protocol("invalid idempotency key: the floor must be below the sequence".to_owned()));
         }
-        let proposed = propose_unchecked(self.0.node(), command).await;
-        let response = proposed.map_err(|error| self.error(error.into()))?.data;
+        let response = self.0.propose_entry(command).await.map_err(|error| self.error(error.into()))?;
         self.check_session(key, &response).map(|()| response)
     }
 

@@ -5,7 +5,7 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_level::{HandleOptions, internal::AttemptError};
-use coracle_node::{Consistency, internal::propose_unchecked};
+use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
     internal::{Encoding, encode_command, encode_query},
@@ -122,8 +122,8 @@ impl<M: Protocol> TypedHandle<M> {
                 Box::pin(self.client.prepare(&self.options)).await?;
             }
             let command = Command::Apply { once: None, version, encoding, payload: &payload }.encode();
-            match propose_unchecked(self.client.node(), command).await {
-                Ok(response) => decode_reply(encoding, version, &response.data),
+            match self.client.propose_entry(command).await {
+                Ok(response) => decode_reply(encoding, version, &response),
                 Err(error) => Err(self.client.error(error.into())),
             }
         }
@@ -208,6 +208,7 @@ pub(super) fn encoded_answer(response: &[u8]) -> Result<&[u8], TypedError> {
         Some(Response::Done(answer)) => Ok(answer),
         Some(Response::Unencodable(why)) => Err(TypedError::Codec(format!("cannot serialize the answer: {why}"))),
         Some(Response::Invalid(why)) => Err(TypedError::Codec(format!("cannot deserialize the query: {why}"))),
+        Some(Response::Limit(what)) => Err(TypedError::Limit(what.to_owned())),
         Some(Response::Panicked(what)) => Err(TypedError::Query(what.to_owned())),
         _ => Err(TypedError::Codec("the state machine sent an invalid response".to_owned())),
     }
@@ -232,6 +233,9 @@ pub(super) fn encoded_reply(version: u32, response: &[u8]) -> Result<&[u8], Type
         Some(Response::Undecodable) => Err(TypedError::Codec(
             "the leader cannot deserialize the command; check that all nodes run the same release".to_owned(),
         )),
+        Some(Response::Limit(what)) => Err(TypedError::Limit(what.to_owned())),
+        Some(Response::QuotaExceeded { quota, size }) => Err(TypedError::QuotaExceeded { quota, size }),
+        Some(Response::LowSpace) => Err(TypedError::LowSpace),
         Some(Response::Skipped) => Err(TypedError::Skipped),
         Some(Response::Unconfirmed) => Err(TypedError::Unknown(UNCONFIRMED.to_owned())),
         _ => Err(TypedError::Unknown("the leader sent an invalid response".to_owned())),

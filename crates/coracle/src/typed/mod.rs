@@ -1,7 +1,7 @@
 //! Typed state machines with exactly-once commands.
 //!
-//! For a state in memory, put [`machine`](macro@crate::machine) on an `impl` block, or implement [`TypedMachine`] by
-//! hand. For one in a file or database, implement [`TypedExternalState`]. Pass it to
+//! For a state in memory or in [`tables`], put [`machine`](macro@crate::machine) on an `impl` block, or implement
+//! [`TypedMachine`] by hand. For one in your own file or database, implement [`TypedExternalState`]. Pass it to
 //! [`Builder::state_machine`](crate::Builder::state_machine), and get a [`TypedHandle`] from
 //! [`Node::typed`](crate::Node::typed). The handle works on any node, and retries across elections.
 //!
@@ -25,9 +25,10 @@ pub(crate) mod waits;
 #[cfg(feature = "client")]
 pub use coracle_client::typed::RemoteHandle;
 pub use coracle_core::{Index, LogTime};
+pub use coracle_macros::{TableKey, Tables};
 pub use coracle_typed::{
     ApplyContext, Argument, Caller, CommandCall, Connection, CustomSnapshot, Method, Permit, Protocol, QueryCall,
-    SnapshotError, Timers, Typed, TypedError, TypedMachine, Watch,
+    SnapshotError, State, StateLayout, Timers, Typed, TypedError, TypedMachine, Watch, tables,
 };
 
 pub use self::{

@@ -54,4 +54,6 @@ coracle_storage::internal::simulator::declare_probes! {
 
     /// The garbage collector deletes the rows that a renamed collection still has under its old key.
     CLAIMS_IGNORED: Bug;
+    /// A table's replaced and cleared rows are not kept for snapshots and hashes.
+    TABLE_PINS_IGNORED: Bug;
 }

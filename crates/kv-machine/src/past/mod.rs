@@ -143,6 +143,18 @@ impl Past {
         Ok(())
     }
 
+    /// Like [`Past::keep_replaced`], for one row that the batch has not changed yet, without a history.
+    pub(super) fn keep_stored(&mut self, kv: &dyn KvStore, row: &Bytes, index: u64, batch: &mut Batch) -> Result<()> {
+        if self.is_any_pinned
+            && let Some(before) = kv.get(row)?
+            && self.is_needed(ValueHead::decode(row, &before)?.0.modified, index)
+        {
+            self.sweep.row_added();
+            batch.set_copy(layout::history_key(layout::user_key(row), index), row, before);
+        }
+        Ok(())
+    }
+
     /// Records a change by the entry at `index`. With `tracks_deletion`, it also enters [`Deletions`].
     pub(super) fn record(
         &mut self,

@@ -9,12 +9,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{ClusterFormat, LogTime};
 use coracle_kv::{Error, Revision, UserId};
-use coracle_storage::{KvStore, Page, Result};
+use coracle_storage::{KvStore, Page, Result, StorageError};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::tables::{Row, SnapshotInfo, Table};
 use crate::{
     batch::Batch,
+    internal::probes,
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     owners::{self, Actor},
 };
@@ -354,6 +355,14 @@ impl SnapshotPin {
     /// state.
     pub(crate) fn is_valid(&self) -> bool {
         self.pins.table.lock().generation == self.generation
+    }
+
+    /// Fails unless the pin [is valid](SnapshotPin::is_valid).
+    pub(crate) fn check(&self) -> Result<()> {
+        if !probes::SNAPSHOT_STATE_REPLACED.finds(!self.is_valid()) {
+            return Ok(());
+        }
+        Err(StorageError::Stopped("an installed snapshot replaced the state during this snapshot".to_owned()))
     }
 
     /// Pins the revision for a client of `user`, within the actor's share of `max` revisions.

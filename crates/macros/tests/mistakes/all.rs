@@ -1,6 +1,6 @@
 #![allow(unused, reason = "nothing is generated")]
 
-use coracle_macros::machine;
+use coracle_macros::{TableKey, Tables, machine};
 
 pub struct ApplyContext;
 
@@ -85,6 +85,25 @@ pub struct Unnamed;
 
 #[machine]
 impl Unnamed {}
+
+#[derive(Tables)]
+pub struct Nameless(u8);
+
+#[derive(Tables)]
+pub struct Twice {
+    rows: u8,
+    #[table(name = "rows")]
+    others: u8,
+}
+
+#[derive(Tables)]
+pub struct Misspelled {
+    #[table(rename = "old")]
+    rows: u8,
+}
+
+#[derive(TableKey)]
+pub struct TwoParts(String, u8);
 
 // The methods exist despite the errors.
 fn main() {

@@ -6706,7 +6706,7 @@ pub mod maintenance_client {
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Makes the cluster archive with its members' current options, or turns archiving off.
-        /// Requires a leader, and cluster format 24.
+        /// Requires a leader, and cluster format 25.
         pub async fn set_archive(
             &mut self,
             request: impl tonic::IntoRequest<super::SetArchiveRequest>,
@@ -6827,7 +6827,7 @@ pub mod maintenance_server {
             tonic::Status,
         >;
         /// Makes the cluster archive with its members' current options, or turns archiving off.
-        /// Requires a leader, and cluster format 24.
+        /// Requires a leader, and cluster format 25.
         async fn set_archive(
             &self,
             request: tonic::Request<super::SetArchiveRequest>,
@@ -7643,7 +7643,7 @@ pub struct NodeDetails {
     #[prost(string, optional, tag = "11")]
     pub not_ready: ::core::option::Option<::prost::alloc::string::String>,
     /// The earliest Unix time, in milliseconds, at which the clock for key deadlines can have read zero. Unset before
-    /// cluster format 24, and unless a majority of the voters has agreed on the time of day.
+    /// cluster format 25, and unless a majority of the voters has agreed on the time of day.
     #[prost(int64, optional, tag = "12")]
     pub log_start_ms: ::core::option::Option<i64>,
 }
@@ -10719,11 +10719,22 @@ pub struct TypedQueryRequest {
 /// A request's final result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TypedResponse {
-    #[prost(oneof = "typed_response::Outcome", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "typed_response::Outcome", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub outcome: ::core::option::Option<typed_response::Outcome>,
 }
 /// Nested message and enum types in `TypedResponse`.
 pub mod typed_response {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct LowSpace {}
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct QuotaExceeded {
+        /// The quota in bytes.
+        #[prost(uint64, tag = "1")]
+        pub quota: u64,
+        /// The size that the command would have led to.
+        #[prost(uint64, tag = "2")]
+        pub size: u64,
+    }
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct UnsupportedVersion {
         /// The command's version.
@@ -10759,6 +10770,15 @@ pub mod typed_response {
         /// The command had no effect, because an operator has skipped it.
         #[prost(message, tag = "6")]
         Skipped(Skipped),
+        /// The request had no effect, because it has exceeded this limit of tables.
+        #[prost(string, tag = "7")]
+        LimitExceeded(::prost::alloc::string::String),
+        /// The command had no effect, because it would have made the tables larger than their quota.
+        #[prost(message, tag = "8")]
+        QuotaExceeded(QuotaExceeded),
+        /// The command had no effect, because it would have made the tables larger while most disks are full.
+        #[prost(message, tag = "9")]
+        LowSpace(LowSpace),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

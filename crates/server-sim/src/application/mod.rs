@@ -1,7 +1,8 @@
-//! An application that embeds several groups of ledgers and two typed groups, as the guide to groups describes.
+//! An application that embeds several groups of ledgers and three typed groups, as the guide to groups describes.
 //!
 //! It runs in a node's process, and answers one JSON request per connection.
 
+pub(crate) mod accounts;
 pub(crate) mod journal;
 mod ledger;
 pub(crate) mod notebook;
@@ -60,6 +61,7 @@ pub(crate) enum Call {
     Ledger(u64, Request),
     Journal(journal::Request),
     Notebook(notebook::Request),
+    Accounts(accounts::Request),
     /// Removes a member of a typed group.
     Remove {
         group: u64,
@@ -120,6 +122,7 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
     let ledgers = GROUPS.into_iter().filter(|_| shape.has_ledgers());
     let journal = shape.has_journal().then_some(journal::GROUP);
     let notebook = shape.has_notebook().then_some(notebook::GROUP);
+    let accounts = shape.has_accounts().then_some(accounts::GROUP);
     let application = Arc::new(Application {
         groups,
         host: *host,
@@ -127,7 +130,12 @@ pub(crate) async fn run_beside(arguments: &Arguments, server: impl Future<Output
         shape: shape.clone(),
         disk: disk.clone(),
         is_replacement: *mode != StartMode::Bootstrap,
-        placement: ledgers.chain(journal).chain(notebook).map(|group| (group, Mutex::new(()))).collect(),
+        placement: ledgers
+            .chain(journal)
+            .chain(notebook)
+            .chain(accounts)
+            .map(|group| (group, Mutex::new(())))
+            .collect(),
         failures,
     });
     for group in application.placement.keys().copied() {
@@ -157,6 +165,7 @@ impl Application {
             Call::Ledger(group, request) => serde_json::to_vec(&self.execute(group, request).await)?,
             Call::Journal(request) => serde_json::to_vec(&self.execute_on_journal(request).await)?,
             Call::Notebook(request) => serde_json::to_vec(&self.execute_on_notebook(request).await)?,
+            Call::Accounts(request) => serde_json::to_vec(&self.execute_on_accounts(request).await)?,
             Call::Remove { group, member } => serde_json::to_vec(&self.remove(group, member).await)?,
             Call::Records => serde_json::to_vec(&self.records())?,
         };
@@ -202,6 +211,7 @@ impl Application {
         let started = match self.state(group) {
             _ if group == journal::GROUP => self.start_journal().await,
             _ if group == notebook::GROUP => self.run_notebook().await,
+            _ if group == accounts::GROUP => self.start_accounts().await,
             Some(GroupState::Stopped) if !self.shape.replaces_wiped() => {
                 self.start_ledger(group, |builder| builder).await.map(drop)
             }

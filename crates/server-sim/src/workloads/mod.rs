@@ -1,6 +1,7 @@
 //! The clients that run under faults, and what they check.
 
 mod access;
+mod accounts;
 pub(crate) mod archive;
 mod ballast;
 mod bank;
@@ -94,6 +95,7 @@ pub(crate) enum Name {
     Archive,
     Deploys,
     Jobs,
+    Accounts,
 }
 
 /// Returns the workloads of a seed. Most seeds have only a few, so that they are quick and leave a node idle at times.
@@ -108,13 +110,19 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         // A restore creates another cluster.
         Restores if shape.replaces_wiped() => false,
         // A swap waits until every replica runs.
-        Deploys | Jobs if shape.replaces_wiped() => false,
+        Deploys | Jobs | Accounts if shape.replaces_wiped() => false,
+        // Tables need the latest format.
+        Accounts if shape.holds_format => false,
         // Its checks would take half of a seed's time limit.
         Jobs if shape.sync_time_max > millis(500) => false,
         Collections if !shape.has_small_limits => false,
         Ranges if !shape.has_etcd => false,
         // A second store with the usual limits does not fit on the disk.
-        Ledgers | Journal | Service | Deploys | Jobs if !shape.has_small_limits || shape.has_scarce_disks() => false,
+        Ledgers | Journal | Service | Deploys | Jobs | Accounts
+            if !shape.has_small_limits || shape.has_scarce_disks() =>
+        {
+            false
+        }
         // It needs short intervals and room for snapshots, which would count as a steady cluster's waste.
         Archive if !shape.has_small_limits || shape.profile == Profile::TinyDisks || shape.is_steady => false,
         Expiry if shape.profile == Profile::TinyDisks => false,
@@ -125,7 +133,7 @@ pub(crate) fn choose(shape: &Shape, rng: &mut Rng) -> Vec<Name> {
         // Its seeds are longer, so it does not favor those with many workloads.
         Archive => rng.u8(..12) == 0,
         // They start more nodes.
-        Journal | Restores | Service | Deploys | Jobs => rng.u8(..150) < percent,
+        Journal | Restores | Service | Deploys | Jobs | Accounts => rng.u8(..150) < percent,
         Space => shape.profile == Profile::FullDisks && shape.quota_bytes.is_none(),
         // These notice races, which need many seeds.
         History => rng.u8(..100) < 70 || main == History,
@@ -183,6 +191,7 @@ pub(crate) fn set_up(name: Name, clients: &Clients, rng: &mut Rng) -> Result<Box
         Name::Archive => Box::<archive::Archived>::default(),
         Name::Deploys => Box::new(deploys::Deploys::open(clients)),
         Name::Jobs => Box::new(jobs::Jobs::open(clients)),
+        Name::Accounts => Box::new(accounts::Accounts::open(clients)),
         Name::Space => Box::new(space::Space),
     })
 }

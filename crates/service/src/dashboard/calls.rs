@@ -116,6 +116,8 @@ fn status_of(error: &CallError) -> StatusCode {
         CallError::Invalid(_) | CallError::Typed(TypedError::Refused(_)) => StatusCode::BAD_REQUEST,
         CallError::Typed(TypedError::Denied(_)) => StatusCode::FORBIDDEN,
         CallError::Typed(TypedError::TooLarge { .. }) => StatusCode::PAYLOAD_TOO_LARGE,
+        CallError::Typed(TypedError::Limit(_)) => StatusCode::UNPROCESSABLE_ENTITY,
+        CallError::Typed(TypedError::QuotaExceeded { .. } | TypedError::LowSpace) => StatusCode::INSUFFICIENT_STORAGE,
         CallError::Typed(TypedError::Unknown(_)) => StatusCode::GATEWAY_TIMEOUT,
         CallError::Typed(TypedError::Reply(_) | TypedError::Query(_) | TypedError::Codec(_)) => {
             StatusCode::INTERNAL_SERVER_ERROR

@@ -4,7 +4,7 @@ use std::{any::Any, sync::Arc};
 
 use coracle_core::{Index, LogTime};
 
-use crate::{ExternalMachine, FlushJob, MachineKind, Result, SnapshotReceiver, StateMachine, StorageError};
+use crate::{ExternalMachine, FlushJob, MachineKind, Result, RowEngine, SnapshotReceiver, StateMachine, StorageError};
 
 /// The optional features that [`StateMachine::roles`] hands out. Each method is independent of the others. Its
 /// default forwards to [`inner`](MachineRoles::inner), and without that the feature is absent.
@@ -81,6 +81,20 @@ pub trait MachineRoles {
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         self.inner()?.external()
     }
+
+    /// Returns the role of a state that is kept in the key-value store's engine.
+    fn tables(&mut self) -> Option<&mut dyn TableMachine> {
+        self.inner()?.tables()
+    }
+}
+
+/// A state that is kept in the key-value store's engine, on the node's storage.
+pub trait TableMachine {
+    /// Supplies the engine, and opens the state in it. A node calls this once, before anything else.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read, or if this release would misread it.
+    fn attach(&mut self, engine: Box<dyn RowEngine>) -> Result<()>;
 }
 
 /// A state that uses log time, and may have deadlines.
@@ -225,6 +239,11 @@ impl dyn StateMachine + '_ {
     /// Returns [`MachineRoles::external`].
     pub fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         self.roles()?.external()
+    }
+
+    /// Returns [`MachineRoles::tables`].
+    pub fn tables(&mut self) -> Option<&mut dyn TableMachine> {
+        self.roles()?.tables()
     }
 
     /// Returns [`Streamed::receiver`].

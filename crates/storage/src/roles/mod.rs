@@ -8,5 +8,5 @@ mod machine;
 mod store;
 
 pub use kv::{BackgroundWrites, CountKeys, KvFiles, KvRepair, KvRoles, Prefetch};
-pub use machine::{ExpiringKeys, Health, MachineRoles, Rebuild, Rebuildable, Streamed, Timed};
+pub use machine::{ExpiringKeys, Health, MachineRoles, Rebuild, Rebuildable, Streamed, TableMachine, Timed};
 pub use store::{Closable, DeleteGroups, RemoteStore, StoreRoles, Volume};

@@ -18,7 +18,15 @@ type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) struct Encoder<'a> {
     pub(super) out: &'a mut Vec<u8>,
-    pub(super) marks_tuples: bool,
+    pub(super) style: &'a Style<'a>,
+}
+
+/// A variation of the encoding.
+pub(super) enum Style<'a> {
+    Plain,
+    MarkedTuples,
+    /// Leaves out the fields of structs whose value is `nil`, except those with these names.
+    WithoutNil(&'a [&'a str]),
 }
 
 /// An array or map that is being written.
@@ -33,8 +41,13 @@ pub(super) struct Container<'a> {
 
 impl<'a> Encoder<'a> {
     #[inline]
+    pub(super) fn new(out: &'a mut Vec<u8>) -> Encoder<'a> {
+        Encoder { out, style: &Style::Plain }
+    }
+
+    #[inline]
     fn reborrow(&mut self) -> Encoder<'_> {
-        Encoder { out: self.out, marks_tuples: self.marks_tuples }
+        Encoder { out: self.out, ..*self }
     }
 
     #[inline]
@@ -64,6 +77,20 @@ impl Container<'_> {
     fn push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
         self.len += 1;
         value.serialize(self.encoder.reborrow())
+    }
+
+    #[inline]
+    fn push_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result {
+        let start = self.encoder.out.len();
+        self.encoder.reborrow().serialize_str(name)?;
+        let at = self.encoder.out.len();
+        self.push(value)?;
+        if matches!(self.encoder.style, Style::WithoutNil(kept) if self.encoder.out[at..] == [NIL] && !kept.contains(&name))
+        {
+            self.encoder.out.truncate(start);
+            self.len -= 1;
+        }
+        Ok(())
     }
 
     #[inline]
@@ -163,7 +190,7 @@ impl<'a> Serializer for Encoder<'a> {
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Container<'a>> {
-        if self.marks_tuples {
+        if matches!(self.style, Style::MarkedTuples) {
             self.out.push(MARK);
         }
         self.container(false, len)
@@ -208,15 +235,14 @@ impl<'a> Serializer for Encoder<'a> {
 }
 
 macro_rules! containers {
-    ($($trait:ident::$method:ident($($name:ident)?)),*) => {$(
+    ($push:ident: $($trait:ident::$method:ident($($name:ident)?)),*) => {$(
         impl $trait for Container<'_> {
             type Ok = ();
             type Error = Error;
 
             #[inline]
             fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result {
-                $(self.encoder.reborrow().serialize_str($name)?;)?
-                self.push(value)
+                self.$push($($name,)? value)
             }
 
             #[inline]
@@ -227,9 +253,9 @@ macro_rules! containers {
     )*};
 }
 
-containers!(SerializeSeq::serialize_element(), SerializeTuple::serialize_element());
-containers!(SerializeTupleStruct::serialize_field(), SerializeTupleVariant::serialize_field());
-containers!(SerializeStruct::serialize_field(name), SerializeStructVariant::serialize_field(name));
+containers!(push: SerializeSeq::serialize_element(), SerializeTuple::serialize_element());
+containers!(push: SerializeTupleStruct::serialize_field(), SerializeTupleVariant::serialize_field());
+containers!(push_field: SerializeStruct::serialize_field(name), SerializeStructVariant::serialize_field(name));
 
 impl SerializeMap for Container<'_> {
     type Ok = ();

@@ -100,7 +100,7 @@ fn fingerprint(mut bytes: &[u8]) -> u64 {
     sum
 }
 
-fn describe(key: &[u8]) -> String {
+pub(super) fn describe(key: &[u8]) -> String {
     let number = || rmp::decode::read_int::<i128, _>(&mut &key[..]).ok().map(|number| number.to_string());
     as_str(key).map(str::to_owned).or_else(number).unwrap_or_else(|| key.escape_ascii().to_string())
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::hasher::hash;
-use crate::codec::token::{MARK, NIL, Token, take_value};
+use crate::codec::{
+    hasher::hash,
+    token::{MARK, NIL, Token, take_value},
+};
 
 /// Length at which a displayed value is truncated.
 const TEXT_BYTES_MAX: usize = 160;

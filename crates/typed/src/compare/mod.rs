@@ -1,8 +1,8 @@
 //! State copies for replica comparison (C29).
 
 mod difference;
-mod hasher;
 pub(crate) mod order;
+mod tables;
 
 use std::io::Read;
 
@@ -11,8 +11,11 @@ use coracle_core::Index;
 use coracle_storage::{Result, StorageError};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_64_with_seed};
 
-use self::hasher::{Hashes, ValueHasher};
-use crate::wire::Response;
+pub use self::tables::PinnedTables;
+use crate::{
+    codec::hasher::{self, Hashes, ValueHasher},
+    wire::Response,
+};
 
 /// Number of state bytes hashed per step.
 const PIECE_BYTES: usize = 256 << 10;
@@ -25,6 +28,8 @@ pub enum StateCopy {
     Value(Vec<u8>),
     /// A custom snapshot, whose bytes may differ between correct replicas.
     Opaque(Box<dyn Read + Send>),
+    /// Tables, whose rows are equivalent in all correct releases.
+    Tables(PinnedTables),
 }
 
 /// Returns the hash version to report. Two releases of an application may serialize the same state differently.
@@ -50,6 +55,7 @@ pub(crate) fn in_pieces(copy: StateCopy, ledger: u64, is_exact: bool) -> impl Fn
                 Ok((len == 0).then(|| Hashes { unordered: 0, ordered: hasher.digest() }))
             })
         }
+        StateCopy::Tables(tables) => Box::new(tables.hash_in_pages()),
     };
     move || {
         Ok(next()?.map(|Hashes { unordered, ordered }| {
@@ -105,6 +111,7 @@ impl Dump {
                 reader.read_to_end(&mut bytes)?;
                 (bytes, false)
             }
+            StateCopy::Tables(tables) => (tables.into_value().map_err(std::io::Error::other)?, true),
         };
         Ok(Dump { index, bytes, is_value, is_exact })
     }

@@ -9,7 +9,7 @@ use coracle_tables::comparison::OrderHashes;
 use serde::{Serialize, Serializer, ser};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::hasher::mix;
+use crate::codec::hasher::mix;
 
 /// Maximum number of paths. Further ones are left out.
 const PATHS_MAX: usize = 256;

@@ -20,4 +20,8 @@ coracle_storage::internal::simulator::declare_probes! {
     TIMER_BACKLOG_FORGOTTEN: Bug;
     /// The group accepts an announcement that contradicts another member's commands.
     CONFLICTING_COMMANDS_ACCEPTED: Bug;
+    /// A command that fails keeps its changes to the tables' row counts and sizes.
+    ROLLBACK_KEEPS_COUNT: Bug;
+    /// Sessions are written in a later batch than the rows that their commands have changed.
+    SESSIONS_WRITTEN_LATE: Bug;
 }

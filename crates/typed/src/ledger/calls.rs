@@ -17,7 +17,7 @@ use crate::{
     codec::{Encoding, token::NIL},
     history::Cause,
     internal::probes,
-    wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response, split_caller, split_user},
+    wire::{Command, DIRECT_REPLY_BYTES_MAX, REPLY_BYTES_MAX, Response, split_caller, split_no_growth, split_user},
 };
 
 /// Number of no-op commands to remember for change data capture.
@@ -49,7 +49,7 @@ impl Ledger {
     /// Returns the application's command in an entry. Pass any other entry to [`Ledger::step`].
     #[inline(always)]
     pub fn call<'a>(&self, entry: &'a Entry) -> Option<Call<'a>> {
-        let (caller, data) = split_caller(&entry.data);
+        let (caller, data) = split_caller(self.without_growth_mark(&entry.data));
         let (user, data) = split_user(data);
         let Command::Apply { once, version, encoding, payload } = Command::decode_apply(data)? else { return None };
         // Before its cluster format is active, a kind of entry is not a command.
@@ -64,6 +64,15 @@ impl Ledger {
             encoding,
             payload,
         })
+    }
+
+    /// Strips the envelope that only tables know.
+    #[inline(always)]
+    pub(super) fn without_growth_mark<'a>(&self, data: &'a [u8]) -> &'a [u8] {
+        match split_no_growth(data) {
+            (true, command) if self.link.has_tables() => command,
+            _ => data,
+        }
     }
 
     /// Decodes a command that must be executed: run the [migrations](Ledger::migrations), apply it with
@@ -165,6 +174,17 @@ impl Ledger {
             buffer.extend_from_slice(&self.scratch);
             buffer.split().freeze()
         })
+    }
+
+    /// Records a command whose changes were rolled back, and returns `refusal`. Its session keeps that for retries.
+    #[cold]
+    pub(crate) fn refuse(&mut self, call: &Call<'_>, refusal: Bytes) -> Bytes {
+        let index = self.context.index();
+        if let Some(once) = call.once {
+            self.sessions.keep_reply(index, once, &refusal);
+        }
+        self.note_requests();
+        self.without_effect(index, refusal)
     }
 
     /// Caches the reply to an entry that has been executed.
@@ -296,8 +316,15 @@ impl Ledger {
     pub(super) fn note_call(&mut self) {
         self.changed = self.context.index();
         self.note_used();
+        self.note_requests();
+    }
+
+    /// Records the wake-up requests of the calls that the current entry has made.
+    #[inline(always)]
+    pub(crate) fn note_requests(&mut self) {
         if !self.context.cancelled().is_empty() || !self.context.deadlines().is_empty() {
-            let context = mem::replace(&mut self.context, ApplyContext::new(self.changed, self.time, 1));
+            let index = self.context.index();
+            let context = mem::replace(&mut self.context, ApplyContext::new(index, self.time, 1));
             self.record_deadlines(&context);
         }
     }

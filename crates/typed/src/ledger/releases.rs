@@ -65,6 +65,19 @@ impl Ledger {
         Step::LoadInitial(state, reply)
     }
 
+    /// Records that a converted state needs no initial rows.
+    pub(crate) fn note_initial_stored(&mut self) {
+        self.status.initial.recorded = self.status.initial.recorded.and(Some(Recorded::Stored));
+    }
+
+    /// Lets loaded tables wait for their initial rows, unless the log has stored those. They come only from the log.
+    pub(crate) fn expect_initial(&mut self) {
+        if self.status.initial.recorded != Some(Recorded::Stored) {
+            self.status.initial.origin = Origin::Unused;
+            self.status.initial.switched = self.changed;
+        }
+    }
+
     /// Applies an entry that declares the initial state. Only the first one counts.
     pub(super) fn declare<'a>(&mut self, index: Index, state: &'a [u8]) -> Step<'a> {
         let reply = Response::Done(&[]).encode();

@@ -10,11 +10,12 @@
 //! | `I` | whether the log declares (1) or stores (2) the initial state, or else 0 (u8); exists from format 19 on |
 //! | `K`, index (u64) at which a command had no effect | empty |
 //! | `M`, member's ID (u64) | the commands that it has announced |
+//! | `Q` | the quota on the tables' size (u64), if there is one |
 //! | `R` | the table of replica comparisons |
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
 //! | `W` | the voters' Unix time at log time zero, and the highest time so far (i64 each, in milliseconds) |
-//! | `e` | empty; exists from format 24 on, in which the session table's replies expire |
+//! | `e` | empty; exists from format 25 on, in which the session table's replies expire |
 //! | `z` | first and last index with data that 0.1.4 or older has skipped, until the loss is accepted (u64 each) |
 //! | `zn` | the index in `F`, while a new group awaits its first migration; ignored if they differ (u64) |
 //! | any other key that starts with a lowercase letter | a session table row |
@@ -53,6 +54,7 @@ pub(super) enum Row {
     Store,
     Initial,
     Ineffective(u64),
+    Quota,
     Comparisons,
     Skip(Index),
     Versions,
@@ -73,6 +75,7 @@ impl Row {
             Row::Store => "G".into(),
             Row::Initial => "I".into(),
             Row::Ineffective(index) => numbered(b'K', index),
+            Row::Quota => "Q".into(),
             Row::Comparisons => "R".into(),
             Row::Skip(index) => numbered(b'S', index.0),
             Row::Versions => "V".into(),
@@ -122,6 +125,7 @@ impl Ledger {
                 self.status.initial.recorded = Some(*known.get(usize::from(value[0]))?);
             }
             (b'K', 8, 0) => self.ineffective.extend([number.get_u64()]),
+            (b'Q', 0, 8) => self.status.quota = Some(value.get_u64()),
             (b'R', 0, _) => self.comparisons = AlarmOnlyComparisons::decode(value)?,
             (b'S', 8, 1) if value == [0] => self.status.unconfirmed.extend([Index(number.get_u64())]),
             (b'S', 8, 1) => self.confirmed.extend([Index(number.get_u64())]),
@@ -151,6 +155,7 @@ impl Ledger {
             Row::Store => self.status.store.encode()?,
             Row::Initial => Bytes::from(vec![self.status.initial.recorded? as u8]),
             Row::Ineffective(index) => self.ineffective.contains(&index).then(Bytes::new)?,
+            Row::Quota => numbers(&[self.status.quota?]),
             Row::Comparisons => self.comparisons.encode()?,
             Row::Skip(index) => Bytes::from(vec![u8::from(self.confirmed.contains(&index))]),
             Row::Versions => {
@@ -169,7 +174,9 @@ impl Ledger {
     /// Returns the rows that the log alone determines, except for the session table's.
     fn own_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
         let rows = [Row::Clock, Row::Versions, Row::Format, Row::Store, Row::Initial, Row::Comparisons].into_iter();
-        let rows = rows.chain([Row::Seed, Row::Wall]).chain(self.status.described.keys().copied().map(Row::Described));
+        let rows = rows
+            .chain([Row::Seed, Row::Wall, Row::Quota])
+            .chain(self.status.described.keys().copied().map(Row::Described));
         let rows = rows.chain(self.deadlines.keys().copied().map(Row::Deadline));
         let rows = rows.chain(self.ineffective.iter().copied().map(Row::Ineffective));
         let rows = rows.chain(self.confirmed.iter().copied().map(Row::Skip));

@@ -102,11 +102,22 @@ impl Ledger {
         match self.accept(run.index, run.version, is_skipped, Encoding::Lossless, run.payload)? {
             Ok(command) => Ok(Some(command)),
             Err(rejection) => {
-                Items::put(&mut run.response, |out| out.extend_from_slice(&rejection));
-                self.note_ineffective(run.index);
+                self.reject_in_run(run, &rejection);
                 Ok(None)
             }
         }
+    }
+
+    /// Records that the run's current command has not been executed.
+    pub(crate) fn reject_in_run(&mut self, run: &mut Run<'_>, rejection: &[u8]) {
+        Items::put(&mut run.response, |out| out.extend_from_slice(rejection));
+        self.note_ineffective(run.index);
+    }
+
+    /// Like [`Ledger::refuse`], for the run's current command.
+    pub(crate) fn refuse_in_run(&mut self, run: &mut Run<'_>, refusal: &[u8]) {
+        self.reject_in_run(run, refusal);
+        self.note_requests();
     }
 
     /// Records an executed command of a run.

@@ -4,8 +4,13 @@ use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
 use clap::Args;
-use coracle::{RecoveryError, core::Index};
-use coracle_typed::internal::{PathStep, Untyped, read_head, split_state};
+use coracle::{
+    RecoveryError,
+    core::Index,
+    level::machine::{LevelMachine, read_backup},
+    storage::StorageError,
+};
+use coracle_typed::internal::{PathStep, RowPaths, Untyped, read_head, split_state};
 use serde::Serialize;
 use tokio::{runtime::Handle, time::timeout};
 
@@ -67,9 +72,10 @@ fn print_stopped(place: &str, machine: &str) -> Outcome {
     let (data, _openable) = open_stopped(place, machine)?;
     let Some((index, mut source)) = data.snapshot()? else {
         let failure = Failure::new(Code::NotFound, "this node has no snapshot yet");
-        return Err(
-            failure.steps("Its log still has all commands:", [format!("coracle log --storage {}", quote(place))])
-        );
+        return Err(failure.steps(
+            "Start it to print its state, or print its log:",
+            [format!("coracle log --storage {}", quote(place))],
+        ));
     };
     let mut next = || Ok(source.read(PIECE_BYTES).map_err(RecoveryError::from)?);
     print(index, Snapshot::new(next()?.unwrap_or_default(), &mut next))
@@ -79,13 +85,15 @@ fn print(index: Index, mut snapshot: Snapshot<'_>) -> Outcome {
     if snapshot.piece.starts_with(b"external") {
         return Err(Failure::new(Code::Refused, "cannot print an external state; read its database instead"));
     }
-    if let Err(error) = read_head(&mut snapshot, u32::MAX) {
+    let has_tables = LevelMachine::is_snapshot(&snapshot.piece);
+    if !has_tables && let Err(error) = read_head(&mut snapshot, u32::MAX) {
         return Err(snapshot.failure.unwrap_or_else(|| RecoveryError::from(error).into()));
     }
     out::message(format_args!("state at index {index}"));
     let mut lines = Lines::new();
     let mut unwritten = None;
-    let split = split_state(&mut snapshot, &mut |path, value| {
+    let split = if has_tables { split_tables } else { split_state };
+    let split = split(&mut snapshot, &mut |path, value| {
         unwritten = lines.print(&serde_json::to_string(&Line { path, value })?).err();
         unwritten.as_ref().map_or(Ok(()), |_| Err(io::ErrorKind::Other.into()))
     });
@@ -95,6 +103,19 @@ fn print(index: Index, mut snapshot: Snapshot<'_>) -> Outcome {
             .hint("Only a state that serde has written can be printed, not a custom snapshot.")
     };
     split.map_err(|error| unwritten.or(snapshot.failure).unwrap_or_else(|| unprintable(error))).and(flushed)
+}
+
+/// Like [`split_state`], with one call for each row.
+fn split_tables(
+    snapshot: &mut dyn Read,
+    visit: &mut dyn FnMut(&[PathStep], Untyped<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut paths = RowPaths::default();
+    let read = read_backup(snapshot, |row| {
+        let Some(path) = paths.next(&row.key, &row.value)? else { return Ok(()) };
+        visit(&path, Untyped::new(&row.value)).map_err(|error| StorageError::io("print a row", error))
+    });
+    read.map(drop).map_err(io::Error::other)
 }
 
 /// Reads a snapshot's chunks, and keeps their failure, which an I/O error cannot carry.

@@ -119,7 +119,7 @@ fn create(
     // Opening the source can take minutes.
     let mut pending = PendingRestore::begin(&storage).map_err(RecoveryError::from)?;
     if let Some(machine) = program::machine() {
-        pending.require_typed(machine.name);
+        pending.require_typed(machine.name, machine.has_tables);
     }
     let (mut source, archive) = match point.replay_cluster(backup)? {
         Some((replayed, archive)) => (Source::of_reader(backup, replayed), Some(archive)),

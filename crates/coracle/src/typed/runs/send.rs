@@ -37,18 +37,26 @@ impl Sender {
 
     pub(super) async fn send(mut self, version: u32, options: HandleOptions) {
         self.gather().await;
-        let Some(Sealed { commands, mut places }) = self.seal() else { return };
-        let Some(count) = NonZeroU16::new(places.len() as u16) else { return };
+        let mut sealed = self.seal();
+        while let Some(run) = sealed {
+            sealed = self.send_sealed(run, version, &options).await;
+        }
+    }
+
+    /// Sends a run, and returns the commands that the state machine has deferred to another one.
+    async fn send_sealed(&mut self, sealed: Sealed, version: u32, options: &HandleOptions) -> Option<Sealed> {
+        let Sealed { commands, mut places } = sealed;
+        let count = NonZeroU16::new(places.len() as u16)?;
         let client = &self.client;
         let commands = Items(&commands);
         let run = |once| Command::Run { count, once, version, commands };
         let response = match count {
-            NonZeroU16::MIN => client.propose(version, &commands.0[Items::HEAD_BYTES..], &options).await,
+            NonZeroU16::MIN => client.propose(version, &commands.0[Items::HEAD_BYTES..], options).await,
             _ if probes::RUN_RENUMBERED.is_on() => {
                 let hasty = HandleOptions { deadline: options.backoff_min, ..options.clone() };
-                Box::pin(retry(&options, || client.send(run, &hasty))).await
+                Box::pin(retry(options, || client.send(run, &hasty))).await
             }
-            _ => client.send(run, &options).await,
+            _ => client.send(run, options).await,
         };
         if probes::RUN_REPLIES_SHIFTED.is_on() {
             places = (0..places.len()).collect();
@@ -57,7 +65,8 @@ impl Sender {
             Ok(response) => response,
             Err(attempt) => {
                 let error = Box::new(client.error(attempt));
-                return self.end_all(Err(error));
+                self.end_all(Err(error));
+                return None;
             }
         };
         client.runs.state.lock().note_replies(response.len() / places.len());
@@ -66,9 +75,23 @@ impl Sender {
                 let responses = Items(responses).into_iter().map(|own| Ok(response.slice_ref(own)));
                 // A missing response is invalid, like an empty one.
                 let responses = responses.chain(iter::repeat_with(|| Ok(Bytes::new())));
-                self.end(places.into_iter().zip(responses));
+                let mut deferred = Sealed { commands: Vec::new(), places: Vec::new() };
+                let ended = places.into_iter().zip(responses).enumerate().filter(|(at, (place, response))| {
+                    let is_deferred = matches!(response, Ok(own) if Response::decode(own) == Some(Response::Deferred));
+                    if is_deferred && let Some(command) = commands.into_iter().nth(*at) {
+                        Items::put(&mut deferred.commands, |out| out.extend_from_slice(command));
+                        deferred.places.push(*place);
+                    }
+                    !is_deferred
+                });
+                self.end(ended.map(|(_, outcome)| outcome));
+                self.has_ended = deferred.places.is_empty();
+                (!self.has_ended).then_some(deferred)
             }
-            _ => self.end_all(Ok(response)),
+            _ => {
+                self.end_all(Ok(response));
+                None
+            }
         }
     }
 

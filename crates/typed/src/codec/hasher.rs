@@ -2,17 +2,17 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codec::token::Token;
+use super::token::Token;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Hashes {
-    pub(super) unordered: u64,
-    pub(super) ordered: u64,
+pub(crate) struct Hashes {
+    pub(crate) unordered: u64,
+    pub(crate) ordered: u64,
 }
 
 /// Hashes without recursion, so that it can pause anywhere.
 #[derive(Default)]
-pub(super) struct ValueHasher {
+pub(crate) struct ValueHasher {
     offset: usize,
     open: Vec<Container>,
 }
@@ -33,13 +33,13 @@ enum Kind {
     Map,
 }
 
-pub(super) fn hash(bytes: &[u8]) -> Hashes {
+pub(crate) fn hash(bytes: &[u8]) -> Hashes {
     ValueHasher::default().advance(bytes, usize::MAX).unwrap_or_default()
 }
 
 impl ValueHasher {
     /// Hashes about `budget` more bytes. Returns the result once the value is complete.
-    pub(super) fn advance(&mut self, bytes: &[u8], budget: usize) -> Option<Hashes> {
+    pub(crate) fn advance(&mut self, bytes: &[u8], budget: usize) -> Option<Hashes> {
         let mut rest = &bytes[self.offset..];
         let pause_at = rest.len().saturating_sub(budget);
         while rest.len() >= pause_at {
@@ -105,7 +105,7 @@ impl Container {
     }
 }
 
-pub(super) fn mix(first: u64, second: u64) -> u64 {
+pub(crate) fn mix(first: u64, second: u64) -> u64 {
     xxh3_64(&((u128::from(first) << 64) | u128::from(second)).to_le_bytes())
 }
 
