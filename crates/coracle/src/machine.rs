@@ -62,7 +62,7 @@ pub(crate) struct Machine {
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) changes: MachineChanges,
     pub(crate) size: Option<SizeFeed>,
-    /// Where the engine of a state's tables reports that a snapshot does not fit.
+    /// The feed on which the tables' engine reports a snapshot that does not fit.
     pub(crate) table_engine: Option<ComparisonFeed>,
 }
 

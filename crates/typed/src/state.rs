@@ -27,7 +27,7 @@ impl<M: Serialize + DeserializeOwned> State for M {
     }
 }
 
-/// Where a [`State`] is kept.
+/// The kind of storage for a [`State`]: memory or tables.
 pub struct StateLayout<M>(pub(crate) Layout<M>);
 
 pub(crate) enum Layout<M> {

@@ -27,7 +27,7 @@ const NOTES_MAX: u64 = 40;
 #[derive(Default, Tables)]
 struct Accounts {
     balances: Table<u8, i64>,
-    /// How often each transfer has been executed.
+    /// Number of executions of each transfer.
     transfers: Table<String, u32>,
     /// Rows that are often cleared, and that are large enough for a snapshot to take several steps.
     notes: Table<(String, u8), Bytes>,

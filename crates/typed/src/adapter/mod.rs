@@ -37,7 +37,7 @@ pub struct Typed<M> {
     is_inline: bool,
 }
 
-/// Where the state is kept.
+/// The storage for the state.
 enum Kept<M> {
     Memory(InMemory<M>),
     Tables(Box<InTables<M>>),

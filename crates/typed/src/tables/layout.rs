@@ -22,7 +22,7 @@ pub(super) const NEXT_NUMBER: u8 = b'n';
 pub(super) const ROW: u8 = b't';
 pub(super) const CLEARED: u8 = b'x';
 
-/// What the catalog records about a table, from its first write until it is cleared.
+/// A table's catalog entry, which exists from its first write until it is cleared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) number: u64,

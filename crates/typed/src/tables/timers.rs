@@ -65,7 +65,9 @@ impl<K> TimerRows<K> {
     pub(crate) fn first(&self, after: Option<&(LogTime, K)>) -> Option<(LogTime, K)> {
         let after = after.map(|(deadline, key)| (self.codec.encode_queued)(&self.queue, *deadline, key).into());
         let keys = KeyRange { from: after.map_or(Bound::Unbounded, Bound::Excluded), to: Bound::Unbounded };
-        let (millis, key) = (self.codec.decode_queued)(&self.queue, RawRange::new(&self.queue, keys).next()?.0);
+        let (queued, _) = RawRange::new(&self.queue, keys).next()?;
+        let decode = self.codec.decode_queued;
+        let (millis, key) = decode(&self.queue, queued);
         Some((LogTime::from_millis(millis), key))
     }
 

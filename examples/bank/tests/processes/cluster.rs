@@ -24,7 +24,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(600);
 pub(crate) struct Cluster {
     processes: BTreeMap<usize, Process>,
     /// `None` on a machine that cannot simulate power cuts.
-    pub(crate) rig: Option<Rig>,
+    rig: Option<Rig>,
     folder: TempDir,
     pub(crate) peers: Vec<String>,
     endpoints: Vec<String>,
