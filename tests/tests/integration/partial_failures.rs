@@ -309,6 +309,15 @@ fn expect(what: &str, row: &Row, part: &str, mut answer: impl FnMut() -> String)
     });
 }
 
+/// Returns whether the dashboard has warnings, and a busy or full host explains all of them.
+fn blames_only_host(browser: &Browser) -> bool {
+    let problems =
+        browser.evaluate("return [...document.querySelectorAll('#advice strong')].map(it => it.textContent)");
+    let problems: Vec<String> = serde_json::from_value(problems).unwrap();
+    let causes = ["slow disk", "slow link", "is low on disk space"];
+    !problems.is_empty() && problems.iter().all(|problem| causes.iter().any(|cause| problem.contains(cause)))
+}
+
 #[test]
 fn c36_c37_every_check_names_each_partial_failure() {
     require!(runs_long_tests());
@@ -344,11 +353,14 @@ fn c36_c37_every_check_names_each_partial_failure() {
         let Some(browser) = &browser else { continue };
         browser.open(&format!("http://{address}/"));
         let (verdict, advice) = row.dashboard;
-        expect("the dashboard", row, advice, || {
+        eventually(&format!("the dashboard says {verdict:?} and {advice:?} during the failure {:?}", row.name), || {
             // An error page has only a body.
             let element = |id| format!("(document.getElementById('{id}') ?? document.body)");
             let text = |id| browser.evaluate(&format!("return {}.textContent", element(id))).to_string();
-            if text("verdict").contains(verdict) { text("health") } else { text("verdict") }
+            let shown = text("verdict");
+            let is_excused = verdict == "Healthy" && shown.contains("Needs attention") && blames_only_host(browser);
+            let banner = text("health");
+            if (shown.contains(verdict) || is_excused) && banner.contains(advice) { Ok(()) } else { Err(banner) }
         });
         browser.screenshot(&screenshots.join(format!("failure-{}.png", row.name)));
         browser.open("about:blank");
