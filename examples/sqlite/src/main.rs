@@ -57,6 +57,7 @@ async fn start(options: NodeOptions) -> Result<Node, ExternalError> {
         .address(options.address)
         .storage_url(StorageUrl::File { path: options.directory.join("log"), state: StateEngine::Disk })
         .state_machine(machine)
+        .state_machine_name("sqlite")
         .options(|node| node.replica.log_bytes_max = u64::from(options.log_mib) << 20);
     if let Some(member) = options.join {
         builder = builder.join([member]).join_role(if options.learner { JoinRole::Learner } else { JoinRole::Voter });
