@@ -7,7 +7,10 @@ use coracle::{
     ProblemKind,
     client::{
         Client, NodeView,
-        pb::{Diagnosis, MemberRole, NodeDetails, ProblemList, Role, StatusResponse, UpgradeStatus, UsageResponse},
+        pb::{
+            Diagnosis, MemberRole, NodeDetails, Problem, ProblemList, Role, StatusResponse, UpgradeStatus,
+            UsageResponse,
+        },
     },
     level::Error,
 };
@@ -140,7 +143,17 @@ fn diagnoses(views: &[NodeView], details: &[Details]) -> Vec<String> {
     });
     let reports: Vec<_> = reports.collect();
     let found = problems::distinct(&reports);
-    let mut lines: Vec<String> = found.iter().map(|(endpoint, problem)| problems::line(endpoint, problem)).collect();
+    let line = |(endpoint, problem): &(&str, &Problem)| {
+        // A node repeats its checks only every few seconds, so they may predate the member's start.
+        match reports.iter().find(|report| Some(report.node) == problem.member) {
+            Some(member) if problem.cause.ends_with(" is unreachable") => format!(
+                "{endpoint}: warning: {} is running, but has missed this node's last check. Unless it has just started, check the network between the two.",
+                member.endpoint
+            ),
+            _ => problems::line(endpoint, problem),
+        }
+    };
+    let mut lines: Vec<String> = found.iter().map(line).collect();
     // A recovery begins by stopping nodes, which can destroy a withdrawn node's data.
     if found.iter().all(|(_, problem)| problem.kind != ProblemKind::Withdrawn.as_str()) {
         lines.extend(missing_leader(views).into_iter().map(str::to_owned));
@@ -316,6 +329,19 @@ mod tests {
         assert_eq!(lines[1][..9], ["127.0.0.1:9590", id, "leader", "3", id, "12", "11", "sled", "power-loss"]);
         assert_eq!(lines[2][..3], ["127.0.0.1:9591", "-", "unreachable"]);
         assert!(table.ends_with("127.0.0.1:9591: unavailable: refused"), "{table}");
+    }
+
+    #[test]
+    fn status_does_not_call_a_member_unreachable_that_has_answered() {
+        let [leader, down] = views();
+        let status = pb::StatusResponse { node_id: 8, ..leader.status.clone().unwrap() };
+        let started = NodeView { status: Ok(status), ..down.clone() };
+        let problem = Problem { member: Some(8), cause: "n8 is unreachable".to_owned(), ..Problem::default() };
+        let problems = Some(ProblemList { problems: vec![problem], ..ProblemList::default() });
+        let details = [Details { problems, ..Details::default() }];
+        assert!(table(&[leader.clone(), down], &details).contains("n8 is unreachable"));
+        let table = table(&[leader, started], &details);
+        assert!(table.contains("127.0.0.1:9591 is running") && !table.contains("unreachable"), "{table}");
     }
 
     #[test]

@@ -390,9 +390,7 @@ fn warn_of_ignored_options(options: &GroupOptions, start: &StartOptions, state: 
             }
         }
         (BootstrapMode::Peers(_), None) => {
-            tracing::warn!(
-                "this node joined or recovered its cluster; using the peer list only to find members that have moved"
-            );
+            tracing::info!("using the peer list only to find members that have moved");
         }
         (BootstrapMode::Join(_) | BootstrapMode::Standby, _) if restored.membership != MembershipState::Joining => {
             tracing::warn!("ignoring the join options: this node already belongs to a cluster");
