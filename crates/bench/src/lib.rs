@@ -4,6 +4,8 @@
 //! [`measure`](mod@measure), the method. This crate is a separate workspace, so that the dependencies of other systems
 //! stay out of Coracle's lock file.
 
+#[cfg(feature = "typed")]
+mod bank;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 #[cfg(feature = "cluster")]

@@ -81,7 +81,7 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         #[cfg(feature = "wide")]
         Benchmark::Waits(options) => process::waits::run(&options),
         #[cfg(feature = "typed")]
-        Benchmark::Tables(options) => process::tables::run(&options),
+        Benchmark::Tables(options) => process::tables::run(&options).map_err(io::Error::other),
         #[cfg(feature = "cluster")]
         Benchmark::Cluster(options) => cluster::run(options),
         #[cfg(feature = "cluster")]

@@ -1,27 +1,31 @@
 //! One application. It answers each line of its input with a line of numbers, and exits when the input ends.
 //!
-//! A number of clients asks for a round. The answer has the puts, the seconds, and the median and 99th percentile of
-//! the latency in milliseconds. They are all zero unless the node leads.
+//! A number of clients and one of seconds ask for a round. The answer has the requests, the seconds, and the median and
+//! 99th percentile of the latency in milliseconds.
 
 use std::{
-    future::Future,
+    future::{Future, ready},
     io::{self, Write},
+    ops::Range,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
+use coracle::core::Rng;
 use cpu_time::ProcessTime;
 use tokio::{runtime::Runtime, task::JoinSet};
 
-use super::{System, hiqlite::Hiqlite, ours::Ours};
-use crate::process::Failure;
+use super::{System, hiqlite, ours};
+use crate::{bank::in_steps, process::Failure};
 
 /// Asks for the CPU time so far, in microseconds.
 pub(super) const CPU: &str = "cpu";
+/// Asks for 1 if the node leads, and 0 otherwise.
+pub(super) const LEADS: &str = "leads";
+/// Asks the leader to create the keys that requests need. The answer is empty.
+pub(super) const LOAD: &str = "load";
 /// Time for a node to become a member.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
-const ROUND: Duration = Duration::from_secs(2);
-const KEYS: usize = 10_000;
 
 /// Options for one of the three processes.
 #[derive(Debug, clap::Args)]
@@ -33,57 +37,83 @@ pub struct Options {
     /// Two ports for each node.
     #[arg(long, value_delimiter = ',')]
     pub(super) ports: Vec<u16>,
+    /// Number of keys or accounts.
+    #[arg(long)]
+    keys: u64,
     #[arg(long)]
     pub(super) dir: PathBuf,
 }
 
-/// A node with a replicated map.
-pub(super) trait Map: Clone + Send + Sync + 'static {
+/// A node with a replicated map or ledger.
+pub(super) trait Application: Clone + Send + Sync + 'static {
     /// Starts the node, and waits until it is a member.
     fn start(options: &Options) -> impl Future<Output = Result<Self, Failure>>;
 
     fn is_leader(&self) -> impl Future<Output = bool>;
 
-    /// Puts [the payload](crate::payload), and waits until it is committed and applied.
-    fn put(&self, key: String) -> impl Future<Output = Result<(), Failure>> + Send;
+    /// Opens the accounts with these numbers. A map starts empty.
+    fn load(&self, _numbers: Range<u64>) -> impl Future<Output = Result<(), Failure>> {
+        ready(Ok(()))
+    }
+
+    /// Changes random ones among the `keys`, and waits until that is committed and applied.
+    fn request(&self, keys: u64, rng: &mut Rng) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
 /// Runs the application.
 ///
 /// # Errors
-/// If the node cannot be started, or a put fails.
+/// If the node cannot be started, or a request fails.
 pub fn run(options: Options) -> Result<(), Failure> {
     match options.system {
-        System::Coracle => serve::<Ours>(&options),
-        System::Hiqlite | System::HiqliteUnsynced => serve::<Hiqlite>(&options),
+        System::Coracle => serve::<ours::Map>(&options),
+        System::Hiqlite | System::HiqliteUnsynced => serve::<hiqlite::Map>(&options),
+        System::CoracleTables => serve::<ours::TableLedger>(&options),
+        System::CoracleSqlite => serve::<ours::SqliteLedger>(&options),
+        System::HiqliteSqlite => serve::<hiqlite::Ledger>(&options),
     }
 }
 
-fn serve<M: Map>(options: &Options) -> Result<(), Failure> {
+fn serve<A: Application>(options: &Options) -> Result<(), Failure> {
     // This is the runtime of `#[tokio::main]`.
     let runtime = Runtime::new()?;
-    let map = runtime.block_on(M::start(options))?;
+    let application = runtime.block_on(A::start(options))?;
+    let mut rng = Rng::new(options.node as u64);
     for request in io::stdin().lines() {
         let answer = match request?.as_str() {
             CPU => ProcessTime::now().as_duration().as_micros().to_string(),
-            _ if !runtime.block_on(map.is_leader()) => "0 0 0 0".to_owned(),
-            clients => runtime.block_on(round(&map, clients.parse()?))?,
+            LEADS => u8::from(runtime.block_on(application.is_leader())).to_string(),
+            LOAD => {
+                in_steps(options.keys).try_for_each(|numbers| runtime.block_on(application.load(numbers)))?;
+                String::new()
+            }
+            numbers => {
+                let (clients, seconds) = numbers.split_once(' ').ok_or("expected two numbers")?;
+                let clients = (0..clients.parse::<usize>()?).map(|_| Rng::new(rng.below(u64::MAX)));
+                let duration = Duration::from_secs(seconds.parse()?);
+                runtime.block_on(round(&application, options.keys, clients, duration))?
+            }
         };
         writeln!(io::stdout(), "{answer}")?;
     }
     Ok(())
 }
 
-async fn round(map: &impl Map, clients: usize) -> Result<String, Failure> {
+async fn round(
+    application: &impl Application,
+    keys: u64,
+    clients: impl Iterator<Item = Rng>,
+    duration: Duration,
+) -> Result<String, Failure> {
     let start = Instant::now();
     let mut tasks = JoinSet::<Result<Vec<Duration>, Failure>>::new();
-    for client in 0..clients {
-        let map = map.clone();
+    for mut rng in clients {
+        let application = application.clone();
         tasks.spawn(async move {
             let mut latencies = Vec::new();
-            while start.elapsed() < ROUND {
+            while start.elapsed() < duration {
                 let sent = Instant::now();
-                map.put(format!("key{:05}", (client + clients * latencies.len()) % KEYS)).await?;
+                application.request(keys, &mut rng).await?;
                 latencies.push(sent.elapsed());
             }
             Ok(latencies)
@@ -95,4 +125,9 @@ async fn round(map: &impl Map, clients: usize) -> Result<String, Failure> {
     let millis =
         |percent: usize| latencies.get(latencies.len() * percent / 100).map_or(0.0, |it| it.as_secs_f64() * 1e3);
     Ok(format!("{} {seconds} {} {}", latencies.len(), millis(50), millis(99)))
+}
+
+/// Returns a random key of a map.
+pub(super) fn map_key(keys: u64, rng: &mut Rng) -> String {
+    format!("key{:05}", rng.below(keys))
 }

@@ -64,10 +64,12 @@ struct Desk {
 
 #[coracle::machine(name = "desk")]
 impl Desk {
-    /// Counts a command, and restarts one of the first `timers` timers.
+    /// Counts a command, and restarts one of the first `timers` timers, if there are any.
     pub fn count(&mut self, context: &mut ApplyContext, data: Bytes, timers: u64) -> u64 {
         let index = context.index().0;
-        self.timers.set(context, index.wrapping_mul(0x9e37_79b9) % timers.max(1), DAY);
+        if let Some(key) = index.wrapping_mul(0x9e37_79b9).checked_rem(timers) {
+            self.timers.set(context, key, DAY);
+        }
         Tally::apply(&mut self.tally, index, &data)
     }
 
@@ -106,7 +108,17 @@ enum Load {
     Workers(usize),
     /// Clients that each wait for a query of their own.
     Watches(usize),
+    /// Pending timers.
     Timers(u64),
+    /// Pending timers, of which each command restarts a random one.
+    Restarts(u64),
+}
+
+impl Load {
+    /// Returns the load of the run before, with the same commands.
+    fn baseline(self) -> Load {
+        if let Load::Restarts(_) = self { Load::Restarts(1) } else { Load::Nothing }
+    }
 }
 
 struct Service {
@@ -134,7 +146,7 @@ impl Service {
             remotes.push(DeskClient::new(RemoteHandle::new(client, Desk::NAME)));
         }
         let leader = DeskClient::new(nodes.leader().typed()?.with_timeout(TIMEOUT));
-        leader.start_timers(if let Load::Timers(count) = load { count } else { 0 }).await?;
+        leader.start_timers(if let Load::Timers(count) | Load::Restarts(count) = load { count } else { 0 }).await?;
         let mut service = Service { nodes, server, leader, remotes, waiters: JoinSet::new(), load };
         for number in 0..count {
             match load {
@@ -177,7 +189,7 @@ impl Running for Service {
     type Client = (DeskClient<TypedHandle<Desk>>, Caller, u64);
 
     fn client(&self, number: usize) -> Self::Client {
-        (self.leader.clone(), Caller::new(number), if let Load::Timers(count) = self.load { count } else { 0 })
+        (self.leader.clone(), Caller::new(number), if let Load::Restarts(count) = self.load { count } else { 0 })
     }
 
     async fn request((leader, caller, timers): &mut Self::Client) -> Result<(), Failure> {
@@ -225,10 +237,11 @@ pub fn run(options: &Options) -> io::Result<()> {
     )?;
     writeln!(out, "| Beside | Commands/s | Share of the run before (min to max) | Job p50 ms | Job max ms |")?;
     writeln!(out, "{}|", "|---".repeat(5))?;
-    let loads =
-        [1, 10, 100].map(|it| [Load::Workers(1000 * it), Load::Watches(1000 * it), Load::Timers(100_000 * it as u64)]);
+    let loads = [(1000, 100_000), (10_000, 1_000_000), (100_000, 10_000_000)].map(|(waiters, timers)| {
+        [Load::Workers(waiters), Load::Watches(waiters), Load::Timers(timers), Load::Restarts(timers)]
+    });
     for load in loads.into_iter().flatten().filter(|load| format!("{load:?}").contains(&options.only)) {
-        let round = |_| Ok((measure(Load::Nothing, duration)?.0, measure(load, duration)?));
+        let round = |_| Ok((measure(load.baseline(), duration)?.0, measure(load, duration)?));
         let rounds: Result<Vec<_>, Failure> = (0..options.rounds).map(round).collect();
         let rounds = rounds.map_err(|error| io::Error::other(format!("{load:?}: {error}")))?;
         let rate = Spread::new(rounds.iter().map(|(_, (rate, _))| *rate)).median;
