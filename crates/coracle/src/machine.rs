@@ -62,7 +62,7 @@ pub(crate) struct Machine {
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) changes: MachineChanges,
     pub(crate) size: Option<SizeFeed>,
-    /// The feed on which the tables' engine reports a snapshot that does not fit.
+    /// The feed on which the tables' engine reports a snapshot that does not fit, and learns that it may make room.
     pub(crate) table_engine: Option<ComparisonFeed>,
 }
 
@@ -77,8 +77,8 @@ impl Machine {
 
     /// Makes the state machine take part in replica comparisons as the node `id`.
     pub(crate) fn on_node(self, id: NodeId) -> Machine {
-        if let Some(comparisons) = self.changes.comparisons() {
-            comparisons.attach(id, RandomState::new().hash_one(id));
+        for feed in self.changes.comparisons().into_iter().chain(&self.table_engine) {
+            feed.attach(id, RandomState::new().hash_one(id));
         }
         self
     }

@@ -121,7 +121,12 @@ impl Node {
                 let kv = kv.with_changes(feeds.changes.clone()).with_users(feeds.users.clone());
                 local = Some(Arc::new(kv.with_backups(feeds.backups.clone())));
             }
-            MachineChanges::Typed(link) => typed = Some(TypedClient::start(node.clone(), link, session_limits)),
+            MachineChanges::Typed(link) => {
+                if let Some(feed) = &space.table_engine {
+                    node.runtime().spawn(crate::space::relief::ask_to_discard(node.downgrade(), feed.clone()));
+                }
+                typed = Some(TypedClient::start(node.clone(), link, session_limits));
+            }
             MachineChanges::Custom => {}
         }
         let kv: Arc<dyn Kv> = match (&local, &combined) {

@@ -42,7 +42,7 @@ pub enum ClusterFormat {
     /// announced commands, and may have tables. In the key-value store, TTLs count outages and may exceed ten years,
     /// keyspace events are disabled by default, and a doubtful majority rebuilds no replica. This format is a draft,
     /// whose number changes whenever its contents do.
-    V0_2_0 = 25,
+    V0_2_0 = 26,
 }
 
 impl ClusterFormat {
@@ -58,7 +58,7 @@ impl ClusterFormat {
             ClusterFormat::IMPORTED | 9 => Some(ClusterFormat::V0_1_2),
             15 => Some(ClusterFormat::V0_1_3),
             19 => Some(ClusterFormat::V0_1_4),
-            25 => Some(ClusterFormat::V0_2_0),
+            26 => Some(ClusterFormat::V0_2_0),
             _ => None,
         }
     }

@@ -166,7 +166,7 @@ impl Entry {
         Entry { kind: EntryKind::Noop, data: [&time.0.to_be_bytes()[..], &[LIGHT]].concat().into() }
     }
 
-    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 25.
+    /// Creates a dated time entry: a full one that also holds the wall time. It needs cluster format 26.
     pub fn dated_time(time: LogTime, wall: WallTime) -> Entry {
         let data = [&time.0.to_be_bytes()[..], &[DATED], wall.encode().as_flattened()].concat();
         Entry { kind: EntryKind::Noop, data: data.into() }

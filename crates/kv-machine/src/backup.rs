@@ -156,7 +156,7 @@ pub fn read_backup(
 
 impl BackupSummary {
     /// Returns what [`time`](BackupSummary::time) has become by `now`, since the TTLs of keys run on in a backup. They
-    /// stand still if it holds no wall time, as before cluster format 25.
+    /// stand still if it holds no wall time, as before cluster format 26.
     pub fn time_at(&self, now: SystemTime) -> LogTime {
         let now = i64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
         let passed = self.outages.origin().map_or(0, |origin| now.saturating_sub(origin.latest).max(0));

@@ -15,7 +15,7 @@ use super::{
     tables::Row,
 };
 
-/// The row, from format 25 on. Earlier releases read the time row before the format, and would take a longer one for
+/// The row, from format 26 on. Earlier releases read the time row before the format, and would take a longer one for
 /// damage.
 pub(super) const ROW: &[u8] = &[TIME, b'o'];
 

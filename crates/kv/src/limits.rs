@@ -11,7 +11,7 @@ use crate::{
     packed::KEY_BYTES_MAX,
 };
 
-/// Maximum TTL for a lease, and before cluster format 25 for a key: ten years.
+/// Maximum TTL for a lease, and before cluster format 26 for a key: ten years.
 pub const LEASE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Maximum TTL for a key. Its deadline still fits into 64 bits.
 const KEY_TTL_MAX: Duration = Duration::from_millis(i64::MAX.unsigned_abs());

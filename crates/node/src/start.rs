@@ -308,7 +308,7 @@ impl Starting {
         recovered: Start,
         kind: StartKind,
     ) -> Result<Group, StartError> {
-        let can_give_up = machine.streamed().is_some() && machine.tables().is_none();
+        let can_give_up = machine.streamed().is_some();
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let transport = process.transport.clone();

@@ -73,7 +73,7 @@ pub(crate) fn may_show(shape: &Shape, bug: Probe) -> bool {
         log::LOG_NOT_SYNCED | log::SEGMENT_NAME_NOT_SYNCED => loses_writes,
         replica::LATE_READ_ANSWER_IGNORED | replica::RESEND_ON_TIMEOUT => shape.is_steady,
         typed::LOST_FIELD_IGNORED => shape.has_wrong_releases && runs(Name::Deploys),
-        typed::ROLLBACK_KEEPS_COUNT => runs(Name::Accounts),
+        typed::ROLLBACK_KEEPS_COUNT | typed::READ_AHEAD_METERED => runs(Name::Accounts),
         typed::SESSIONS_WRITTEN_LATE => loses_writes && runs(Name::Accounts),
         level::TABLE_PINS_IGNORED => shape.think_time <= millis(100) && runs(Name::Accounts),
         typed::REMOVAL_SUSPENDS => runs(Name::Deploys),

@@ -4,12 +4,14 @@ use std::{collections::BTreeSet, fs, io::Cursor, time::Duration};
 
 use coracle::{
     MemoryNetwork, Recovery, StoreOptions, convert_backup,
+    core::GroupId,
     internal::{PendingRestore, restore_node},
     level::machine::Verdict,
     prelude::*,
+    storage::{KvOp, ScanRange},
     testing::TestCluster,
 };
-use coracle_wait::{TIMEOUT, until};
+use coracle_wait::{TIMEOUT, until, until_async};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -120,6 +122,26 @@ async fn c29_replica_with_another_row_is_suspended() {
     nodes[0].verify().await.unwrap();
     until("the suspension", || nodes[2].suspension().is_some_and(|why| why.contains("diverged"))).await;
     assert!(nodes[0].suspension().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn c31_replica_rebuilds_a_damaged_row_that_only_a_comparison_reads() {
+    let network = MemoryNetwork::new();
+    let peers = ["/memory/1", "/memory/2", "/memory/3"];
+    let stores = peers.map(|_| coracle::open_store(&"memory:".parse().unwrap()).unwrap());
+    let build = |at: usize| {
+        let builder = Node::builder().network(&network).address(peers[at]).peers(peers).store(stores[at].clone());
+        builder.state_machine(Typed::new(Theater::with_seats(100))).build()
+    };
+    let nodes = try_join_all((0..3).map(build)).await.unwrap();
+    let follower = nodes.iter().rposition(|node| !node.is_leader()).unwrap();
+    assert_eq!(theater(&nodes[follower]).available().await, Ok(100));
+    let kv = stores[follower].kv(GroupId(1)).unwrap();
+    let rows = kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
+    let (key, _) = rows.into_iter().filter(|(key, _)| key.starts_with(b"dt")).nth(50).unwrap();
+    kv.write(vec![KvOp::Put(key, vec![0xff].into())], kv.applied().unwrap().unwrap()).unwrap();
+    assert_eq!(nodes[0].verify().await.unwrap().verdict, Verdict::Incomplete);
+    until_async("agreement", async || nodes[0].verify().await.is_ok_and(|it| it.verdict == Verdict::Agreed)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -107,7 +107,7 @@ impl Client {
     /// Makes the cluster archive with its members' current options, or turns archiving off. Requires the admin role.
     ///
     /// # Errors
-    /// Fails before cluster format 25. Otherwise as for a write.
+    /// Fails before cluster format 26. Otherwise as for a write.
     pub async fn set_archive(&self, is_enabled: bool) -> std::result::Result<(), ClusterError> {
         let set = self.operate(RequestKind::Idempotent, Target::Leader, |node| async move {
             node.maintenance().set_archive(pb::SetArchiveRequest { disable: !is_enabled }).await

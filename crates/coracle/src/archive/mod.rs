@@ -107,7 +107,7 @@ impl Node {
     /// changing the options, or after [`Node::disable_archive`]. Works on any member.
     ///
     /// # Errors
-    /// Fails before cluster format 25, or without a leader. The call can be repeated.
+    /// Fails before cluster format 26, or without a leader. The call can be repeated.
     pub async fn enable_archive(&self) -> Result<(), Error> {
         self.change_archive(false).await
     }

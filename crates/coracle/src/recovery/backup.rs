@@ -9,9 +9,9 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use coracle_core::{Index, SnapshotMeta};
+use coracle_core::Index;
 use coracle_level::{machine::BackupCopy, store::Kv};
-use coracle_node::{RequestError, StoredSnapshots};
+use coracle_node::RequestError;
 use coracle_replica::Consistency;
 use coracle_storage::{MachineId, SnapshotSource, StorageError, files};
 use tokio::{io::AsyncWrite, task};
@@ -19,7 +19,8 @@ use tokio::{io::AsyncWrite, task};
 use super::{
     PIECE_BYTES,
     destination::check_replaceable,
-    format::{Encoder, Header, Origin},
+    format::{Encoder, Header},
+    live_snapshot::LiveSnapshot,
     new_id,
 };
 use crate::{Node, combined::is_created};
@@ -57,8 +58,9 @@ impl Node {
     /// Starts a backup of this group, for any state machine. It includes every command acknowledged before the call,
     /// and the node keeps applying commands while the backup is written. Works on any member that can reach a quorum.
     ///
-    /// A custom state machine is backed up through a new [snapshot](Node::snapshot), which needs space in
-    /// the node's store and compacts its log. Restore the backup with [`Recovery::restore`](crate::Recovery::restore).
+    /// A custom state machine without tables is backed up through a new [snapshot](Node::snapshot), which needs space
+    /// in the node's store and compacts its log.
+    /// Restore the backup with [`Recovery::restore`](crate::Recovery::restore).
     ///
     /// The backup also holds the [key-value store](crate::Builder::key_value_store) beside a typed state machine, as of
     /// a slightly later moment.
@@ -72,9 +74,7 @@ impl Node {
             let source = Kv::backup(&**local).await?;
             return blocking(move || Backup::of_key_value_store(machine, source)).await;
         }
-        self.snapshot().await?;
-        let snapshots = self.group().stored_snapshots();
-        let snapshot = blocking(move || StoredSnapshot::latest(snapshots)).await?;
+        let snapshot = LiveSnapshot::take(self).await?;
         // This follows the snapshot, because one that records the store cannot be restored without it.
         let store = self.store_backup().await?;
         Ok(Backup::of_snapshot(machine, snapshot, store))
@@ -106,8 +106,8 @@ impl Node {
 
 /// A group's state at one log index, ready to be written out. Created by [`Node::backup`].
 ///
-/// The data is streamed in chunks of about 1 MiB. A key-value backup retains overwritten values and keeps the store
-/// open, so write it promptly or drop it.
+/// The data is streamed in chunks of about 1 MiB. A backup of keys or tables retains overwritten values and keeps the
+/// store open, so write it promptly or drop it.
 #[must_use = "a backup has to be saved or written"]
 pub struct Backup {
     index: Index,
@@ -121,15 +121,7 @@ pub struct Backup {
 
 enum Source {
     KeyValue(Box<dyn SnapshotSource>),
-    Snapshot(Box<StoredSnapshot>, Encoder),
-}
-
-/// Reads and verifies one of a node's snapshots. The methods block.
-pub struct StoredSnapshot {
-    snapshots: StoredSnapshots,
-    meta: SnapshotMeta,
-    offset: u64,
-    checksum: crc32fast::Hasher,
+    Snapshot(Box<LiveSnapshot>, Encoder),
 }
 
 impl Backup {
@@ -150,16 +142,12 @@ impl Backup {
         Ok(Backup { index: Index(revision.0), head, source: Some(Source::KeyValue(source)), store: None })
     }
 
-    fn of_snapshot(machine: MachineId, snapshot: StoredSnapshot, store: Option<Box<dyn SnapshotSource>>) -> Backup {
-        let meta = snapshot.meta();
-        let index = meta.last_included_index;
-        let term = meta.last_included_term;
-        let membership = &meta.membership;
-        let origin = Origin { cluster: membership.cluster, index, term, format: membership.format };
+    fn of_snapshot(machine: MachineId, snapshot: LiveSnapshot, store: Option<Box<dyn SnapshotSource>>) -> Backup {
+        let origin = snapshot.origin;
         let mut encoder = Encoder::default();
         let header = Header { machine, origin: Some(origin) };
         let head = if store.is_some() { encoder.header_with_store(&header) } else { encoder.header(&header) };
-        Backup { index, head, source: Some(Source::Snapshot(Box::new(snapshot), encoder)), store }
+        Backup { index: origin.index, head, source: Some(Source::Snapshot(Box::new(snapshot), encoder)), store }
     }
 
     /// Returns the index of the last log entry that the backup includes. To follow later changes,
@@ -248,7 +236,7 @@ impl Backup {
             None => Ok(None),
             Some(Source::KeyValue(source)) => Ok(source.read(PIECE_BYTES)?),
             Some(Source::Snapshot(snapshot, encoder)) => {
-                let payload = snapshot.read(PIECE_BYTES)?;
+                let payload = snapshot.next_chunk(PIECE_BYTES)?;
                 let frame = encoder.frame(&payload);
                 if payload.is_empty() {
                     self.source = self.store.take().map(Source::KeyValue);
@@ -275,33 +263,6 @@ impl fmt::Debug for Backup {
     }
 }
 
-impl StoredSnapshot {
-    /// Opens the newest snapshot.
-    pub fn latest(snapshots: StoredSnapshots) -> Result<StoredSnapshot, BackupError> {
-        let meta = snapshots.latest()?.ok_or(BackupError::Superseded)?;
-        Ok(StoredSnapshot { snapshots, meta, offset: 0, checksum: crc32fast::Hasher::new() })
-    }
-
-    /// Returns the snapshot's metadata.
-    pub fn meta(&self) -> &SnapshotMeta {
-        &self.meta
-    }
-
-    /// Returns the next chunk. An empty chunk marks the end, and is returned only if the snapshot is intact.
-    pub fn read(&mut self, bytes_max: usize) -> Result<Bytes, BackupError> {
-        let mut piece = Bytes::new();
-        if self.offset < self.meta.size {
-            piece = self.snapshots.read(self.meta.content, self.offset, bytes_max)?.ok_or(BackupError::Superseded)?;
-        }
-        self.offset += piece.len() as u64;
-        self.checksum.update(&piece);
-        if piece.is_empty() && (self.offset, self.checksum.clone().finalize()) != (self.meta.size, self.meta.checksum) {
-            return Err(StorageError::damaged("the node's snapshot", "checksum mismatch").into());
-        }
-        Ok(piece)
-    }
-}
-
 async fn write_all(mut writer: Pin<&mut impl AsyncWrite>, mut piece: Bytes) -> io::Result<()> {
     while !piece.is_empty() {
         match poll_fn(|context| writer.as_mut().poll_write(context, &piece)).await? {
@@ -312,7 +273,7 @@ async fn write_all(mut writer: Pin<&mut impl AsyncWrite>, mut piece: Bytes) -> i
     Ok(())
 }
 
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
     let done = task::spawn_blocking(work).await;

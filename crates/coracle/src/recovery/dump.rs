@@ -16,8 +16,8 @@ use futures_util::Stream;
 
 use super::{
     BackupError, GROUP, RecoveryError,
-    backup::StoredSnapshot,
     directory::keep_owner,
+    live_snapshot::LiveSnapshot,
     quorum_loss::memberships,
     replay::{read_entries, readable_end},
     stopped_node::OpenedStore,
@@ -51,11 +51,11 @@ pub struct LogPage {
 /// Fails if the node has no typed state machine, cannot reach a quorum or cannot take a snapshot.
 pub async fn read_state(node: &Node) -> Result<IndexedSnapshot, Error> {
     catch_up(node).await?;
-    node.snapshot().await.map_err(unavailable)?;
-    let snapshots = node.group().stored_snapshots();
-    let opened = tokio::task::spawn_blocking(move || StoredSnapshot::latest(snapshots)).await;
-    let snapshot = opened.map_err(unavailable)?.map_err(unavailable)?;
-    Ok((snapshot.meta().last_included_index, Box::new(LiveSnapshot(snapshot))))
+    let snapshot = LiveSnapshot::take(node).await.map_err(|error| match error {
+        BackupError::Request(error) => unavailable(error),
+        error => unavailable(error),
+    })?;
+    Ok((snapshot.origin.index, Box::new(snapshot)))
 }
 
 /// Returns the applied commands from index `from` on, or from the first index that is still available.
@@ -122,19 +122,6 @@ async fn ineffective(node: &Node, from: Index, to: Index) -> Result<Ineffective,
 
 fn unavailable(error: impl ToString) -> Error {
     Error::Unavailable(error.to_string())
-}
-
-/// A running node's snapshot.
-struct LiveSnapshot(StoredSnapshot);
-
-impl SnapshotSource for LiveSnapshot {
-    fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>, StorageError> {
-        match self.0.read(bytes_max) {
-            Ok(piece) => Ok((!piece.is_empty()).then_some(piece)),
-            Err(BackupError::Storage(error)) => Err(error),
-            Err(error) => Err(StorageError::io("read the snapshot", std::io::Error::other(error))),
-        }
-    }
 }
 
 /// A stopped node's typed data, which no state machine has to load. The methods block.

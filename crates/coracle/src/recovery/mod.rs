@@ -7,6 +7,7 @@ mod directory;
 mod dump;
 mod format;
 mod groups;
+mod live_snapshot;
 mod new_cluster;
 mod owner;
 mod pending;
@@ -26,11 +27,11 @@ pub(crate) mod internal {
     pub use coracle_storage_file::inspect::damaged_files;
 
     pub use super::{
-        backup::StoredSnapshot,
         destination::{Destination, check_replaceable},
         directory::{open_node, open_typed_node, restore_node},
         dump::{LogPage, StoredData, read_log, read_state},
         format::{BackupContents, read_backup},
+        live_snapshot::StoredSnapshot,
         pending::PendingRestore,
         rename::is_mount_point,
         staged::{SnapshotOrigin, StagedState},

@@ -59,7 +59,7 @@ pub(crate) struct Space {
     group: GroupId,
     /// `None` for a custom state machine.
     size: Option<SizeFeed>,
-    table_engine: Option<ComparisonFeed>,
+    pub(crate) table_engine: Option<ComparisonFeed>,
     defragmenting: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -103,13 +103,18 @@ impl Space {
         self.size.as_ref()?.get()
     }
 
+    /// Returns whether the group keeps keys or tables in the store.
+    fn has_rows(&self) -> bool {
+        self.size.is_some() || self.table_engine.is_some()
+    }
+
     fn directory_bytes(&self) -> u64 {
         self.directory.as_deref().map_or(0, files::directory_bytes)
     }
 
     /// Shrinks the group's keys or tables.
     fn defragment(&self) -> Result<()> {
-        if self.size.is_some() || self.table_engine.is_some() {
+        if self.has_rows() {
             let kv = self.store.upgrade().ok_or(Error::Closed)?.kv(self.group);
             kv.and_then(|kv| panics::redact(|| kv.defragment())).map_err(|error| {
                 tracing::error!(%error, "cannot defragment");
@@ -164,9 +169,10 @@ impl Node {
     /// Estimates the space that would be left after this node had replaced damaged data with a peer's snapshot. The
     /// result is negative if the snapshot would not fit. Returns `None` without data on disk, or without another voter.
     pub fn repair_room(&self) -> Option<i64> {
-        let store = self.key_value_node();
+        let groups = [self, self.key_value_node()].into_iter().filter(|node| node.parts.space.has_rows());
+        let usages = groups.filter_map(|node| node.group().disk_usage());
         let DiskUsage { free_bytes, reserve_bytes, state_bytes, .. } =
-            store.group().disk_usage().filter(|it| store.parts.space.size.is_some() && it.state_bytes > 0)?;
+            usages.max_by_key(|it| it.state_bytes).filter(|it| it.state_bytes > 0)?;
         let status = self.group().raft_status();
         let others = status.membership.voters().filter(|id| *id != status.id).count();
         let may_give_up =

@@ -1,5 +1,5 @@
-//! The key-value store's two ways to make room on a full disk. A leader compacts the MVCC history before it takes the
-//! cluster to its reserve (C30), and a follower asks for permission to give up its state for a snapshot (C35).
+//! Two ways to make room on a full disk. A leader compacts the MVCC history before it takes the cluster to its reserve
+//! (C30), and a follower asks for permission to give up its keys or tables for a snapshot (C35).
 
 use std::{
     pin::pin,
@@ -39,7 +39,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const BUSY_TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_secs(1);
 
-/// Starts a task that runs until the node is gone.
+/// Starts the key-value store's task, which runs until the node is gone.
 pub(crate) fn spawn(node: &Group, feeds: &Feeds) {
     let shrinking = shrink_history(node.downgrade(), node.watch_majority_room(), feeds.history_bytes.clone());
     let asking = ask_to_discard(node.downgrade(), feeds.comparisons.clone());
@@ -74,7 +74,7 @@ async fn shrink_history(node: WeakGroup, mut room: watch::Receiver<u64>, bytes: 
 
 /// Asks for a replica comparison while the leader's snapshot only fits in the state's place. The state machine reports
 /// a grant to the replica as [`Health::MayDiscard`](coracle_storage::Health::MayDiscard).
-async fn ask_to_discard(node: WeakGroup, feed: ComparisonFeed) {
+pub(crate) async fn ask_to_discard(node: WeakGroup, feed: ComparisonFeed) {
     let started = Instant::now();
     let now = || Time::ZERO.plus(started.elapsed());
     let mut changes = feed.subscribe();

@@ -22,13 +22,13 @@ impl EventLoop {
                 let _ = reply.send(index.map(|index| (self.replica.raft().term(), index)));
             }
             ArchiveStep::Pin(reply) => {
-                self.pinning = Some(reply);
+                self.pinning.push_back(reply);
                 if let Some(failure) = self.storage.run_state(StateWork::Pin) {
                     self.complete(now, failure);
                 }
             }
             ArchiveStep::Pinned(view) => {
-                if let Some(reply) = self.pinning.take() {
+                if let Some(reply) = self.pinning.pop_front() {
                     drop(reply.send(view.and_then(|view| self.describe_pinned(view))));
                 }
             }

@@ -6706,7 +6706,7 @@ pub mod maintenance_client {
             crate::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Makes the cluster archive with its members' current options, or turns archiving off.
-        /// Requires a leader, and cluster format 25.
+        /// Requires a leader, and cluster format 26.
         pub async fn set_archive(
             &mut self,
             request: impl tonic::IntoRequest<super::SetArchiveRequest>,
@@ -6827,7 +6827,7 @@ pub mod maintenance_server {
             tonic::Status,
         >;
         /// Makes the cluster archive with its members' current options, or turns archiving off.
-        /// Requires a leader, and cluster format 25.
+        /// Requires a leader, and cluster format 26.
         async fn set_archive(
             &self,
             request: tonic::Request<super::SetArchiveRequest>,
@@ -7643,7 +7643,7 @@ pub struct NodeDetails {
     #[prost(string, optional, tag = "11")]
     pub not_ready: ::core::option::Option<::prost::alloc::string::String>,
     /// The earliest Unix time, in milliseconds, at which the clock for key deadlines can have read zero. Unset before
-    /// cluster format 25, and unless a majority of the voters has agreed on the time of day.
+    /// cluster format 26, and unless a majority of the voters has agreed on the time of day.
     #[prost(int64, optional, tag = "12")]
     pub log_start_ms: ::core::option::Option<i64>,
 }

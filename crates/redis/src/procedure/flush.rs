@@ -48,7 +48,7 @@ pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<
         if let Some(refusal) = Box::pin(refusal(&caller.procedures.kv, &answers)).await? {
             return Ok(Some(invocation.outcome(&refusal)));
         }
-        // A lock may be acquired after that check. The entry checks again, which before format 25 exceeds a limit in a
+        // A lock may be acquired after that check. The entry checks again, which before format 26 exceeds a limit in a
         // large database. That one is flushed in steps.
         attempts.insert(0, database_ranges(0).into_iter().map(has_no_lease).collect());
     }

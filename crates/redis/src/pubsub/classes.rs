@@ -15,7 +15,7 @@ pub(super) struct Classes(pub(super) u16);
 
 impl Classes {
     pub(super) const NONE: Classes = Classes(0);
-    /// `AKE`, which applies before cluster format 25 until the option is set.
+    /// `AKE`, which applies before cluster format 26 until the option is set.
     pub(super) const OLD_DEFAULT: Classes = Classes(0b1_1011_1111_1111);
 
     /// Returns `None` if the text contains an unknown letter.

@@ -266,7 +266,7 @@ async fn send_events(hub: &Hub, changes: &[Change], setting: &mut Option<Classes
     }
     let selected = setting.unwrap_or_else(|| hub.default_classes());
     if !selected.has_channels() {
-        // The client may have subscribed before the switch to cluster format 25.
+        // The client may have subscribed before the switch to cluster format 26.
         return hub.warn_if_disabled();
     }
     for Notification { class, name, key: stored } in keyspace::events(changes) {

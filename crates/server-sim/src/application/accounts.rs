@@ -7,8 +7,8 @@ use coracle::{
     Consistency,
     level::machine::Verdict,
     typed::{
-        ApplyContext, Tables, Timers, Typed,
-        tables::{Bytes, Table},
+        ApplyContext, Tables, Timers, Typed, TypedError,
+        tables::{Bytes, Table, WORK_BYTES_MAX},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,11 @@ pub(crate) const GROUP: u64 = 6;
 const BALANCE_MIN: i64 = -50;
 /// Number of notes at which their table is cleared.
 const NOTES_MAX: u64 = 40;
+const SCRATCH_BYTES: usize = 60_000;
+/// The work for a scratch row, which has a key and a length, and for the search that precedes a read or a write.
+const SCRATCH_WORK: usize = SCRATCH_BYTES + 4 + 2 * 256;
+/// Number of reads that fit into the work limit, beside three writes and a `clear`.
+const REREADS_MAX: usize = (WORK_BYTES_MAX - 256) / SCRATCH_WORK - 3;
 
 #[derive(Default, Tables)]
 struct Accounts {
@@ -34,6 +39,7 @@ struct Accounts {
     /// A timer for each transfer, which moves it to `settled`.
     pending: Timers<String>,
     settled: Table<String, u32>,
+    scratch: Table<u8, Bytes>,
 }
 
 /// The whole state, as counted and as listed.
@@ -70,6 +76,13 @@ impl Accounts {
         if left >= BALANCE_MIN { Ok(()) } else { Err(()) }
     }
 
+    /// Reads the first of three new rows `times` times, and leaves none of them.
+    pub fn reread(&mut self, times: usize) {
+        (0..3).for_each(|key| _ = self.scratch.insert(key, &Bytes::from(vec![key; SCRATCH_BYTES])));
+        (0..times).for_each(|_| _ = self.scratch.range(..).next());
+        self.scratch.clear();
+    }
+
     pub fn audit(&self) -> Audit {
         let transfers = Vec::from_iter(self.transfers.range(..));
         let lengths =
@@ -92,6 +105,10 @@ pub(crate) enum Request {
         from: u8,
         to: u8,
         amount: i64,
+    },
+    /// Does as much work as a command may, or one read more. Fails if the limit is elsewhere.
+    Reread {
+        exceeds_limit: bool,
     },
     /// Reads the state with a linearizable query.
     Audit,
@@ -117,6 +134,16 @@ impl Application {
             Request::Transfer { id, from, to, amount } => {
                 let reply = AccountsClient::new(handle).transfer(id, from, to, amount).await?;
                 reply.map(|()| Audit::default()).map_err(|()| Failure::Rejected("overdrawn".to_owned()))
+            }
+            Request::Reread { exceeds_limit } => {
+                match AccountsClient::new(handle).reread(REREADS_MAX + usize::from(exceeds_limit)).await {
+                    Ok(()) if exceeds_limit => violation(format_args!("a command has exceeded the work limit")),
+                    Err(TypedError::Limit(why)) if !exceeds_limit => {
+                        violation(format_args!("a command within the limits was refused: {why}"))
+                    }
+                    Ok(()) | Err(TypedError::Limit(_)) => Ok(Audit::default()),
+                    Err(error) => Err(error.into()),
+                }
             }
             Request::Audit => Ok(AccountsClient::new(handle).audit().await?),
             Request::AuditStale => Ok(AccountsClient::new(handle.with_consistency(Consistency::Stale)).audit().await?),

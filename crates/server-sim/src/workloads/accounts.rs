@@ -37,6 +37,7 @@ impl Workload for Accounts {
                 0 => Request::Audit,
                 1 => Request::AuditStale,
                 2 | 3 => Request::Verify,
+                4 if rng.u8(..4) == 0 => Request::Reread { exceeds_limit: rng.bool() },
                 _ => {
                     let id = format!("{}/{serial}", client.number);
                     Request::Transfer { id, from: rng.u8(..5), to: rng.u8(..5), amount: rng.i64(1..60) }

@@ -37,6 +37,12 @@ impl AlarmOnlyComparisons {
         Some(super::encode_reply(self.0.newest_round()))
     }
 
+    /// Returns the reply to a command that claims the grant to give up a state (C35), or `None` for any other.
+    pub fn claim(&self, time: LogTime, command: &[u8]) -> Option<Bytes> {
+        let Message::Claim { round, node } = message(command)? else { return None };
+        Some(super::encode_reply(self.0.claim(round, node, time)))
+    }
+
     /// Returns the comparison's start index and the majority's hash, if applying `command` would finish it with a
     /// majority against `node`.
     pub fn contradicts(&self, node: NodeId, command: &[u8]) -> Option<(Index, StateHash)> {

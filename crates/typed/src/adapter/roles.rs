@@ -117,7 +117,9 @@ impl<M: TypedMachine> Rebuildable for Typed<M> {
     }
 
     fn maintain(&mut self) -> Result<Health> {
-        self.with_engine(|engine| engine.maintain()).transpose()?;
+        if self.with_engine(|engine| engine.maintain()).transpose()? == Some(Health::MayDiscard) {
+            return Ok(Health::MayDiscard);
+        }
         if let Kept::Tables(tables) = &mut self.kept {
             self.ledger.link().comparisons().take_damage().map_or(Ok(()), Err)?;
             tables.stored.reclaim()?;
@@ -151,6 +153,6 @@ impl<M: TypedMachine> Streamed for Typed<M> {
     }
 
     fn begin_discard(&mut self) -> bool {
-        false
+        self.with_engine(|engine| engine.streamed().is_some_and(Streamed::begin_discard)) == Some(true)
     }
 }

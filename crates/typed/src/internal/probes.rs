@@ -24,4 +24,6 @@ coracle_storage::internal::simulator::declare_probes! {
     ROLLBACK_KEEPS_COUNT: Bug;
     /// Sessions are written in a later batch than the rows that their commands have changed.
     SESSIONS_WRITTEN_LATE: Bug;
+    /// Rows that a range reads ahead count as work, although the pages differ between replicas.
+    READ_AHEAD_METERED: Bug;
 }

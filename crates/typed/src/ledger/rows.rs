@@ -15,7 +15,7 @@
 //! | `S`, skipped entry's index (u64) | 1 if the log confirms the skip, or else 0 (u8) |
 //! | `V` | state version (u32), then each member's ID (u64) and version (u32) |
 //! | `W` | the voters' Unix time at log time zero, and the highest time so far (i64 each, in milliseconds) |
-//! | `e` | empty; exists from format 25 on, in which the session table's replies expire |
+//! | `e` | empty; exists from format 26 on, in which the session table's replies expire |
 //! | `z` | first and last index with data that 0.1.4 or older has skipped, until the loss is accepted (u64 each) |
 //! | `zn` | the index in `F`, while a new group awaits its first migration; ignored if they differ (u64) |
 //! | any other key that starts with a lowercase letter | a session table row |

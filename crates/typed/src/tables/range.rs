@@ -13,6 +13,7 @@ use super::{
     slot::Slot,
     space::{Fault, KEY_BYTES_MAX, Space},
 };
+use crate::internal::probes;
 
 /// Pages start small and grow, because many scans end after a few rows.
 const FIRST_PAGE_ROWS: usize = 4;
@@ -68,10 +69,13 @@ impl<'a> RawRange<'a> {
         })
     }
 
-    fn read_ahead(&mut self, space: &Space, reverse: bool) -> Result<(), Fault> {
+    fn read_ahead(&mut self, space: &mut Space, reverse: bool) -> Result<(), Fault> {
         let Some(mut unread) = self.unread.take() else { return Ok(()) };
         unread.reverse = reverse;
         let page = space.page(&unread, self.page_rows)?;
+        if probes::READ_AHEAD_METERED.is_on() {
+            page.iter().try_for_each(|(key, row)| space.charge(key.len() + row.len()))?;
+        }
         if let Some((last, _)) = page.last() {
             *if reverse { &mut unread.to } else { &mut unread.from } = Bound::Excluded(last.clone());
             self.unread = Some(unread);
