@@ -38,9 +38,12 @@ pub struct Options {
     /// Number of rounds for each system and number of clients.
     #[arg(long, default_value = "5", value_parser = crate::number::<1000>)]
     rounds: usize,
-    /// Duration of each round.
-    #[arg(long, default_value = "2", value_parser = crate::number::<600>)]
-    seconds: usize,
+    /// Duration of each round [default: 2, or 15 with --accounts, so that it includes flushes].
+    #[arg(long, value_parser = crate::number::<600>)]
+    seconds: Option<usize>,
+    /// Number of clients [default: 1, then 64, then 512].
+    #[arg(long, value_parser = crate::number::<65_536>)]
+    clients: Option<usize>,
     /// Measure transfers between this many accounts instead of puts, on tables, on SQLite and on hiqlite.
     #[arg(long, value_parser = crate::number::<1_000_000_000>)]
     accounts: Option<usize>,
@@ -55,10 +58,12 @@ enum System {
     CoracleTables,
     CoracleSqlite,
     HiqliteSqlite,
+    HiqliteSqliteUnsynced,
 }
 
-const MAPS: [System; 3] = [System::Coracle, System::Hiqlite, System::HiqliteUnsynced];
-const LEDGERS: [System; 3] = [System::CoracleTables, System::CoracleSqlite, System::HiqliteSqlite];
+const MAPS: &[System] = &[System::Coracle, System::Hiqlite, System::HiqliteUnsynced];
+const LEDGERS: &[System] =
+    &[System::CoracleTables, System::CoracleSqlite, System::HiqliteSqlite, System::HiqliteSqliteUnsynced];
 
 impl System {
     fn name(self) -> &'static str {
@@ -69,6 +74,7 @@ impl System {
             System::CoracleTables => "coracle-tables",
             System::CoracleSqlite => "coracle-sqlite",
             System::HiqliteSqlite => "hiqlite-sqlite",
+            System::HiqliteSqliteUnsynced => "hiqlite-sqlite-unsynced",
         }
     }
 }
@@ -170,8 +176,9 @@ impl Cluster {
 ///
 /// # Errors
 /// If a cluster cannot be started, or a request fails.
-pub fn run(Options { dir, rounds, seconds, accounts }: Options) -> Result<(), Failure> {
+pub fn run(Options { dir, rounds, seconds, clients, accounts }: Options) -> Result<(), Failure> {
     let dir = tempfile::tempdir_in(dir.unwrap_or_else(env::temp_dir))?;
+    let seconds = seconds.unwrap_or(if accounts.is_some() { 15 } else { 2 });
     let mut out = io::stdout();
     let file_system = machine::file_system(dir.path()).unwrap_or_default();
     writeln!(out, "{}, {file_system}. {rounds} alternating rounds, medians.\n", machine::describe())?;
@@ -180,7 +187,7 @@ pub fn run(Options { dir, rounds, seconds, accounts }: Options) -> Result<(), Fa
     let (systems, keys) = accounts.map_or((MAPS, KEYS), |accounts| (LEDGERS, accounts));
     let mut clusters =
         systems.iter().map(|system| Cluster::start(*system, keys, dir.path())).collect::<Result<Vec<_>, _>>()?;
-    for clients in CLIENTS {
+    for clients in clients.map_or_else(|| CLIENTS.to_vec(), |clients| vec![clients]) {
         let mut results = Vec::from_iter(systems.iter().map(|_| Vec::new()));
         for _ in 0..rounds {
             for (cluster, results) in clusters.iter_mut().zip(&mut results) {

@@ -42,7 +42,7 @@ fn config(options: &Options) -> NodeConfig {
         listen_addr_raft: "127.0.0.1".into(),
         data_dir: options.dir.display().to_string().into(),
         wal_sync: match options.system {
-            System::HiqliteUnsynced => NodeConfig::default().wal_sync,
+            System::HiqliteUnsynced | System::HiqliteSqliteUnsynced => NodeConfig::default().wal_sync,
             _ => LogSync::Immediate,
         },
         cache_storage_disk: true,

@@ -70,7 +70,7 @@ pub fn run(options: Options) -> Result<(), Failure> {
         System::Hiqlite | System::HiqliteUnsynced => serve::<hiqlite::Map>(&options),
         System::CoracleTables => serve::<ours::TableLedger>(&options),
         System::CoracleSqlite => serve::<ours::SqliteLedger>(&options),
-        System::HiqliteSqlite => serve::<hiqlite::Ledger>(&options),
+        System::HiqliteSqlite | System::HiqliteSqliteUnsynced => serve::<hiqlite::Ledger>(&options),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The ledger as an external state in SQLite, with the design of the example `sqlite`.
 //!
-//! Unlike that example, it prepares each statement once, checks no permissions, and has as much cache as tables do.
+//! Unlike that example, it prepares each statement once, checks no permissions, has as much cache as tables do, and
+//! checkpoints as rarely as hiqlite.
 
 use std::{
     fs,
@@ -39,6 +40,7 @@ impl Sqlite {
             "PRAGMA journal_mode = WAL;
              PRAGMA synchronous = FULL;
              PRAGMA journal_size_limit = 16777216;
+             PRAGMA wal_autocheckpoint = 4000;
              PRAGMA cache_size = -262144;
              CREATE TABLE IF NOT EXISTS records (key BLOB PRIMARY KEY, value BLOB NOT NULL);",
         )?;
