@@ -98,6 +98,7 @@ pub struct Link {
     /// Whether the replica has applied the switch to [`CHECKED_FORMAT`].
     pub(crate) is_checked: AtomicBool,
     pub(crate) has_runs: AtomicBool,
+    pub(crate) knows_store: AtomicBool,
     pub(crate) history: Mutex<History>,
     pub(crate) history_changed: watch::Sender<()>,
     /// The application's initial state, or `None` if it cannot go into the log. Set before the first entry is applied.
@@ -131,6 +132,7 @@ impl Link {
             status: watch::Sender::default(),
             is_checked: AtomicBool::new(false),
             has_runs: AtomicBool::new(false),
+            knows_store: AtomicBool::new(false),
             history: Mutex::default(),
             history_changed: watch::Sender::default(),
             initial_value: OnceLock::new(),
@@ -222,6 +224,12 @@ impl Link {
     /// Returns whether the replica has applied the switch to a cluster format with callers, wall time and a seed.
     pub fn has_context(&self) -> bool {
         self.has_runs()
+    }
+
+    /// Returns whether the replica has ever applied the creation of the key-value store. Unlike its status, this does
+    /// not roll back while it is rebuilt, so the node does not forget that the cluster may have users.
+    pub fn knows_store(&self) -> bool {
+        self.knows_store.load(Ordering::Relaxed)
     }
 
     /// Returns whether `cluster` has yet to add to the random seed.

@@ -389,3 +389,14 @@ proptest! {
         let _ = machine.install(Index(9), &mut &damaged[..]);
     }
 }
+
+#[test]
+fn c38_rebuild_does_not_forget_the_key_value_store() {
+    let mut machine = started::<1>();
+    let link = Link::of(&mut machine).unwrap();
+    apply(&mut machine, [members_in(19, &[1, 2])]).unwrap();
+    assert!(!link.knows_store());
+    apply(&mut machine, [Entry::command(Command::CreateStore(&[]).encode())]).unwrap();
+    Rebuildable::set_aside(&mut machine, "a test", Index(4)).unwrap();
+    assert!(link.knows_store() && machine.applied().applied == Index::ZERO);
+}

@@ -120,7 +120,7 @@ impl CombinedStore {
     fn state(&self) -> StoreState<'_> {
         match self.node() {
             Some(node) => StoreState::Running(node),
-            None if is_created(&self.link) => StoreState::Joining,
+            None if self.link.knows_store() => StoreState::Joining,
             None => StoreState::NotCreated,
         }
     }
@@ -242,7 +242,7 @@ impl Node {
 
     /// Returns whether the cluster has a store beside this group, as far as this node has applied.
     fn knows_store(&self) -> bool {
-        self.running_store().is_some() || self.typed_link().is_some_and(|link| is_created(&link))
+        self.running_store().is_some() || self.typed_link().is_some_and(|link| link.knows_store())
     }
 
     /// Like [`Node::knows_store`], but first catches up with the leader, if there is one.
