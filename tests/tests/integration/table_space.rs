@@ -1,9 +1,9 @@
 //! Tables on disks that have no room for a second copy (C35).
 
-use std::{fs, io};
+use std::fs;
 
 use bytes::Bytes;
-use coracle::{MemoryNetwork, internal::read_backup, level::machine::Verdict, prelude::*, storage::files::disk_space};
+use coracle::{MemoryNetwork, Recovery, level::machine::Verdict, prelude::*, storage::files::disk_space};
 use coracle_tests::{scope::skip, small_disk::SmallDisk};
 use coracle_wait::{TIMEOUT, until, until_async};
 use futures_util::future::try_join_all;
@@ -67,8 +67,13 @@ async fn backups_of_tables_need_no_disk_space() {
     add_ballast(&disk);
     for backup in try_join_all([node.backup(), node.backup()]).await.unwrap() {
         let mut bytes = Vec::new();
-        assert!(backup.write_to(&mut bytes).await.unwrap() > u64::from(ROWS) * ROW_BYTES as u64);
-        read_backup(io::Cursor::new(bytes), |_| Ok(())).unwrap();
+        backup.write_to(&mut bytes).await.unwrap();
+        let store = coracle::open_store(&"memory:".parse().unwrap()).unwrap();
+        Recovery::from_store(store.clone()).unwrap().restore(1, &bytes[..]).unwrap();
+        let restored = Node::builder().network(&MemoryNetwork::new()).address(PEERS[0]).store(store);
+        let restored = restored.state_machine(Typed::new(Shelves::default())).build().await.unwrap();
+        assert_eq!(shelves(&restored).count().await, Ok(ROWS.into()));
+        restored.shutdown().await;
     }
     node.shutdown().await;
 }
@@ -80,7 +85,7 @@ async fn c35_follower_gives_up_its_tables_for_a_snapshot() {
         Err(missing) => return skip("mounts", &missing),
     };
     let network = MemoryNetwork::new();
-    let start = |at: usize| builder(&network, at, &disks[at]).peers(PEERS).build();
+    let start = |at: usize| builder(&network, at, &disks[at]).peers(PEERS).key_value_store(true).build();
     let mut nodes = try_join_all((0..3).map(start)).await.unwrap();
     fill(&nodes[0]).await;
     let follower = nodes.pop().unwrap();

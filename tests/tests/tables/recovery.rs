@@ -1,14 +1,15 @@
 //! Snapshots, comparisons, backups, quorum loss, and the move from memory.
 
-use std::{collections::BTreeSet, fs, io::Cursor, time::Duration};
+use std::{collections::BTreeSet, fs, io::Cursor, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Recovery, StoreOptions, convert_backup,
     core::GroupId,
     internal::{PendingRestore, restore_node},
     level::machine::Verdict,
     prelude::*,
-    storage::{KvOp, ScanRange},
+    storage::{KvOp, KvStore, ScanRange, SnapshotSource},
     testing::TestCluster,
 };
 use coracle_wait::{TIMEOUT, until, until_async};
@@ -124,8 +125,8 @@ async fn c29_replica_with_another_row_is_suspended() {
     assert!(nodes[0].suspension().is_none());
 }
 
-#[tokio::test(start_paused = true)]
-async fn c31_replica_rebuilds_a_damaged_row_that_only_a_comparison_reads() {
+/// Returns three nodes, and a follower's position and rows.
+async fn trio() -> (Vec<Node>, usize, Arc<dyn KvStore>) {
     let network = MemoryNetwork::new();
     let peers = ["/memory/1", "/memory/2", "/memory/3"];
     let stores = peers.map(|_| coracle::open_store(&"memory:".parse().unwrap()).unwrap());
@@ -136,12 +137,48 @@ async fn c31_replica_rebuilds_a_damaged_row_that_only_a_comparison_reads() {
     let nodes = try_join_all((0..3).map(build)).await.unwrap();
     let follower = nodes.iter().rposition(|node| !node.is_leader()).unwrap();
     assert_eq!(theater(&nodes[follower]).available().await, Ok(100));
-    let kv = stores[follower].kv(GroupId(1)).unwrap();
+    (nodes, follower, stores[follower].kv(GroupId(1)).unwrap())
+}
+
+/// Replaces the stored bytes of a seat in the middle of its table, and returns its key.
+fn change_row(kv: &dyn KvStore, change: impl FnOnce(Bytes) -> Option<Bytes>) -> Bytes {
     let rows = kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
-    let (key, _) = rows.into_iter().filter(|(key, _)| key.starts_with(b"dt")).nth(50).unwrap();
-    kv.write(vec![KvOp::Put(key, vec![0xff].into())], kv.applied().unwrap().unwrap()).unwrap();
+    let (key, row) = rows.into_iter().filter(|(key, _)| key.starts_with(b"dt")).nth(50).unwrap();
+    let operation = change(row).map_or_else(|| KvOp::Delete(key.clone()), |row| KvOp::Put(key.clone(), row));
+    kv.write(vec![operation], kv.applied().unwrap().unwrap()).unwrap();
+    key
+}
+
+const GARBAGE: Bytes = Bytes::from_static(&[0xff]);
+
+#[tokio::test(start_paused = true)]
+async fn c31_replica_rebuilds_a_damaged_row_that_only_a_comparison_reads() {
+    let (nodes, _, kv) = trio().await;
+    change_row(&*kv, |_| Some(GARBAGE));
     assert_eq!(nodes[0].verify().await.unwrap().verdict, Verdict::Incomplete);
     until_async("agreement", async || nodes[0].verify().await.is_ok_and(|it| it.verdict == Verdict::Agreed)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c31_backup_that_reads_a_damaged_row_keeps_failing_and_starts_a_rebuild() {
+    let (nodes, follower, kv) = trio().await;
+    let key = change_row(&*kv, |_| Some(GARBAGE));
+    let mut backup = nodes[follower].backup().await.unwrap();
+    let error = std::iter::from_fn(|| backup.read(usize::MAX).transpose()).find_map(Result::err).unwrap();
+    assert!(error.is_damage(), "{error}");
+    backup.read(usize::MAX).unwrap_err();
+    until("the rebuild", || kv.get(&key).unwrap().is_some_and(|row| row != GARBAGE)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn c29_backup_fails_once_its_replica_is_contradicted() {
+    let (nodes, follower, kv) = trio().await;
+    change_row(&*kv, |_| None);
+    let backup = nodes[follower].backup().await.unwrap();
+    nodes[(follower + 1) % 3].verify().await.unwrap();
+    until("the suspension", || nodes[follower].suspension().is_some()).await;
+    let error = backup.write_to(Vec::new()).await.unwrap_err();
+    assert!(error.to_string().contains("diverged"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

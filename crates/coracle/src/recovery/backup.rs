@@ -23,7 +23,7 @@ use super::{
     live_snapshot::LiveSnapshot,
     new_id,
 };
-use crate::{Node, combined::is_created};
+use crate::Node;
 
 /// Error from taking or writing a [`Backup`].
 #[derive(Debug, thiserror::Error)]
@@ -68,13 +68,13 @@ impl Node {
     /// # Errors
     /// Fails if the node cannot catch up with a leader, or cannot take a snapshot.
     pub async fn backup(&self) -> Result<Backup, BackupError> {
-        self.group().catch_up().await?;
+        let applied = self.group().catch_up().await?;
         let machine = self.group().machine_id().clone();
         if let Some(local) = &self.parts.local {
             let source = Kv::backup(&**local).await?;
             return blocking(move || Backup::of_key_value_store(machine, source)).await;
         }
-        let snapshot = LiveSnapshot::take(self).await?;
+        let snapshot = LiveSnapshot::take(self, applied).await?;
         // This follows the snapshot, because one that records the store cannot be restored without it.
         let store = self.store_backup().await?;
         Ok(Backup::of_snapshot(machine, snapshot, store))
@@ -86,7 +86,7 @@ impl Node {
             store.group().catch_up().await?;
             return Ok(Some(store.kv().backup().await?));
         }
-        if !self.typed_link().is_some_and(|link| is_created(&link)) {
+        if !self.typed_link().is_some_and(|link| link.knows_store()) {
             return Ok(None);
         }
         let why = "the cluster has a key-value store that this node does not run; use another node, or enable Builder::key_value_store";

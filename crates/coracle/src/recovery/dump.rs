@@ -50,8 +50,8 @@ pub struct LogPage {
 /// # Errors
 /// Fails if the node has no typed state machine, cannot reach a quorum or cannot take a snapshot.
 pub async fn read_state(node: &Node) -> Result<IndexedSnapshot, Error> {
-    catch_up(node).await?;
-    let snapshot = LiveSnapshot::take(node).await.map_err(|error| match error {
+    let applied = catch_up(node).await?;
+    let snapshot = LiveSnapshot::take(node, applied).await.map_err(|error| match error {
         BackupError::Request(error) => unavailable(error),
         error => unavailable(error),
     })?;

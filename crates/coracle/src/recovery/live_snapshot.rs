@@ -1,6 +1,6 @@
 //! Reads a running node's state as a snapshot, for a backup or a dump.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{Index, Membership, SnapshotMeta, Term};
@@ -8,7 +8,8 @@ use coracle_node::{
     StoredSnapshots,
     internal::{ArchiveHandle, Pinned},
 };
-use coracle_storage::{MachineKind, SnapshotSource, StorageError};
+use coracle_storage::{SnapshotSource, StorageError};
+use coracle_typed::internal::Link;
 
 use super::{BackupError, backup::blocking, format::Origin};
 use crate::Node;
@@ -21,27 +22,64 @@ pub(super) struct LiveSnapshot {
 
 enum Reader {
     Stored(Box<StoredSnapshot>),
-    /// Tables, with the unread part of their latest chunk. A file would need as much disk space again.
-    Pinned(Box<dyn SnapshotSource>, Bytes),
+    Pinned(PinnedTables),
+}
+
+/// Reads tables without a snapshot file, which would need as much disk space again.
+struct PinnedTables {
+    /// `None` after an error, so that a retry cannot mistake the gap for the end.
+    source: Option<Box<dyn SnapshotSource>>,
+    /// The rest of the latest chunk.
+    unread: Bytes,
+    snapshots: StoredSnapshots,
+    link: Arc<Link>,
+}
+
+impl PinnedTables {
+    fn read(&mut self, bytes_max: usize) -> Result<Bytes, BackupError> {
+        self.snapshots.check_replica()?;
+        let mut source = self.source.take().ok_or_else(|| StorageError::Stopped("the backup has failed".to_owned()))?;
+        while self.unread.is_empty()
+            && let Some(chunk) = source.read(bytes_max).map_err(|error| self.explain(error))?
+        {
+            self.unread = chunk;
+        }
+        self.source = Some(source);
+        Ok(self.unread.split_to(self.unread.len().min(bytes_max)))
+    }
+
+    /// Also passes damage on to the replica, which rebuilds its tables.
+    fn explain(&self, error: StorageError) -> BackupError {
+        match &error {
+            StorageError::Stopped(_) => return BackupError::Superseded,
+            StorageError::Damaged { place, what } => {
+                self.link.comparisons().set_damage(StorageError::damaged(place, what))
+            }
+            _ => {}
+        }
+        error.into()
+    }
 }
 
 impl LiveSnapshot {
-    /// Takes a snapshot of the applied state.
-    pub(super) async fn take(node: &Node) -> Result<LiveSnapshot, BackupError> {
+    /// Takes a snapshot of the applied state, which has reached the index `applied`.
+    pub(super) async fn take(node: &Node, applied: Index) -> Result<LiveSnapshot, BackupError> {
         let origin = |index: Index, term: Term, members: &Membership| Origin {
             cluster: members.cluster,
             index,
             term,
             format: members.format,
         };
-        if node.group().machine_id().kind == MachineKind::Tables
-            && let Pinned::View { index, term, membership, source } = ArchiveHandle::of(node.group()).pin().await?
+        let snapshots = node.group().stored_snapshots();
+        // A replica that cannot be pinned, or has just been reset, gives its reason when asked for a snapshot.
+        if let Some(link) = node.typed_link().filter(|link| link.has_tables())
+            && let Ok(Pinned::View { index, term, membership, source }) = ArchiveHandle::of(node.group()).pin().await
+            && index >= applied
         {
-            let reader = Reader::Pinned(source, Bytes::new());
+            let reader = Reader::Pinned(PinnedTables { source: Some(source), unread: Bytes::new(), snapshots, link });
             return Ok(LiveSnapshot { origin: origin(index, term, &membership), reader });
         }
         node.snapshot().await?;
-        let snapshots = node.group().stored_snapshots();
         let stored = blocking(move || StoredSnapshot::latest(snapshots)).await?;
         let origin = origin(stored.meta.last_included_index, stored.meta.last_included_term, &stored.meta.membership);
         Ok(LiveSnapshot { origin, reader: Reader::Stored(Box::new(stored)) })
@@ -51,14 +89,7 @@ impl LiveSnapshot {
     pub(super) fn next_chunk(&mut self, bytes_max: usize) -> Result<Bytes, BackupError> {
         match &mut self.reader {
             Reader::Stored(stored) => stored.read(bytes_max),
-            Reader::Pinned(source, unread) => {
-                while unread.is_empty()
-                    && let Some(chunk) = source.read(bytes_max)?
-                {
-                    *unread = chunk;
-                }
-                Ok(unread.split_to(unread.len().min(bytes_max)))
-            }
+            Reader::Pinned(tables) => tables.read(bytes_max),
         }
     }
 }

@@ -91,10 +91,16 @@ impl StoredSnapshots {
         self.open()?.read(content, offset, len)
     }
 
+    /// Checks that the replica's state may still be backed up.
+    ///
+    /// # Errors
+    /// Fails if the replica is suspended.
+    pub fn check_replica(&self) -> Result<(), StorageError> {
+        self.suspension.get().map_or(Ok(()), |reason| Err(StorageError::Suspended(reason.clone())))
+    }
+
     fn open(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-        if let Some(reason) = self.suspension.get() {
-            return Err(StorageError::Suspended(reason.clone()));
-        }
+        self.check_replica()?;
         let store = self.store.store().ok_or_else(|| StorageError::Stopped("the node was shut down".to_owned()))?;
         store.snapshots(self.group)
     }

@@ -151,6 +151,11 @@ impl ComparisonFeed {
         outcome
     }
 
+    /// Records damage that another reader of the whole state has found, for the state machine to report.
+    pub fn set_damage(&self, damage: StorageError) {
+        self.state().damage = Some(damage);
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock()
     }
