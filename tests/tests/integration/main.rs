@@ -65,7 +65,6 @@ mod state_in_memory;
 mod swaps;
 mod sync_faults;
 mod syncs;
-mod table_space;
 mod tls;
 mod two_transports;
 mod typed_space;

@@ -5,4 +5,5 @@ mod limits;
 mod model;
 mod recovery;
 mod releases;
+mod space;
 mod transactions;

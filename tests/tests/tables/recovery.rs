@@ -6,8 +6,8 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Recovery, StoreOptions, convert_backup,
     core::GroupId,
-    internal::{PendingRestore, restore_node},
-    level::machine::Verdict,
+    internal::{PendingRestore, StoredData, restore_node},
+    level::machine::{Verdict, read_backup},
     prelude::*,
     storage::{KvOp, KvStore, ScanRange, SnapshotSource},
     testing::TestCluster,
@@ -179,6 +179,24 @@ async fn c29_backup_fails_once_its_replica_is_contradicted() {
     until("the suspension", || nodes[follower].suspension().is_some()).await;
     let error = backup.write_to(Vec::new()).await.unwrap_err();
     assert!(error.to_string().contains("diverged"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_nodes_tables_are_read_without_a_snapshot() {
+    let site = Site::new("file");
+    let node = site.node(1).build().await.unwrap();
+    theater(&node).sell().await.unwrap();
+    node.shutdown().await;
+    let data = StoredData::open(&site.url(1).parse().unwrap(), "theater").unwrap();
+    let (_, mut source) = data.snapshot().unwrap().unwrap();
+    let bytes = Vec::from_iter(std::iter::from_fn(|| source.read(usize::MAX).unwrap())).concat();
+    let mut seats = 0;
+    read_backup(&mut &bytes[..], |row| {
+        seats += u32::from(row.key.starts_with(b"t"));
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(seats, 99);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle::{
-    BuildError, Configuration, FoundingRefusal, JoinRefusal, NodeStatus, StartError, StorageUrl,
+    BuildError, Configuration, FoundingRefusal, JoinRefusal, NodeStatus, StartError, StopReason, StorageUrl,
     core::{ConfigError, NodeId},
     storage::{StorageError, files::identity},
     transport::{Address, Route, TransportError},
@@ -46,6 +46,10 @@ pub(super) fn after_start(error: &BuildError, args: &ServeArgs) -> Steps {
         BuildError::NoCertificates { address } | BuildError::CertificateForOthers { address, .. } => {
             certificate(address, args)
         }
+        BuildError::Stopped(StopReason::Application(_)) if let Some(directory) = args.directory() => (
+            "Keep the data. To print it:".to_owned(),
+            ["state", "log"].map(|what| format!("coracle {what} --storage {}", quote(&absolute(directory)))).into(),
+        ),
         _ => options(),
     }
 }

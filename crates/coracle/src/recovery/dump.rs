@@ -4,10 +4,13 @@ use std::{future::poll_fn, pin::Pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index, SnapshotMeta};
-use coracle_level::Error;
+use coracle_level::{
+    Error,
+    machine::{LevelMachine, LevelOptions},
+};
 use coracle_node::SubscriptionError;
 use coracle_replica::Consistency;
-use coracle_storage::{SnapshotSource, SnapshotStore, StorageError};
+use coracle_storage::{MachineKind, RowEngine, ScanRange, SnapshotSource, SnapshotStore, StateMachine, StorageError};
 use coracle_typed::{
     internal::Encoding,
     wire::{Ineffective, Query, RUN_COMMANDS_MAX, Response},
@@ -125,7 +128,10 @@ fn unavailable(error: impl ToString) -> Error {
 }
 
 /// A stopped node's typed data, which no state machine has to load. The methods block.
-pub struct StoredData(OpenedStore);
+pub struct StoredData {
+    opened: OpenedStore,
+    kind: MachineKind,
+}
 
 impl StoredData {
     /// Opens and locks the data of the typed state machine with this name.
@@ -134,7 +140,7 @@ impl StoredData {
     /// Fails if there is no data, if the node is running, or if the data belongs to another state machine.
     pub fn open(url: &StorageUrl, name: &str) -> Result<StoredData, RecoveryError> {
         let opened = keep_owner(url, OpenedStore::open(url, &StoreOptions::default()))?;
-        opened.check_typed(name, None).map(|_| StoredData(opened))
+        opened.check_typed(name, None).map(|machine| StoredData { opened, kind: machine.kind })
     }
 
     /// Returns whether an interrupted recovery has already added its new cluster to the log.
@@ -142,17 +148,27 @@ impl StoredData {
     /// # Errors
     /// Fails if the log cannot be read.
     pub fn is_recovering(&self) -> Result<bool, RecoveryError> {
-        let log = self.0.store.log().recover(GROUP, 0)?;
+        let log = self.opened.store.log().recover(GROUP, 0)?;
         let mut clusters = memberships(&log).map(|membership| membership.cluster);
         Ok(clusters.next().is_some_and(|first| clusters.any(|cluster| cluster != first)))
     }
 
-    /// Returns the latest snapshot with its index, if there is one. Reading it verifies its checksum.
+    /// Returns the stored tables or else the latest snapshot with its index, if there is one. Reading it verifies its
+    /// checksums.
     ///
     /// # Errors
-    /// Fails if the snapshots cannot be listed.
+    /// Fails if the tables cannot be opened, or the snapshots cannot be listed.
     pub fn snapshot(&self) -> Result<Option<IndexedSnapshot>, RecoveryError> {
-        let snapshots = self.0.store.snapshots(GROUP)?;
+        if self.kind == MachineKind::Tables {
+            let engine = LevelMachine::open(self.opened.store.kv(GROUP)?, LevelOptions::default())?;
+            let index = engine.applied().applied;
+            // A store may keep the rows only in memory.
+            if index > Index::ZERO {
+                let source = engine.snapshot_rows(vec![ScanRange::all()]);
+                return Ok(Some((index, Box::new(StoppedTables { source, _engine: engine }))));
+            }
+        }
+        let snapshots = self.opened.store.snapshots(GROUP)?;
         let Some(meta) = snapshots.latest()? else { return Ok(None) };
         let index = meta.last_included_index;
         Ok(Some((index, Box::new(StoppedSnapshot { snapshots, meta, offset: 0, checksum: crc32fast::Hasher::new() }))))
@@ -163,7 +179,7 @@ impl StoredData {
     /// # Errors
     /// Fails if the entry at that index is damaged.
     pub fn read_log(&self, from: Index) -> Result<LogPage, RecoveryError> {
-        let log = self.0.store.log();
+        let log = self.opened.store.log();
         let found = log.recover(GROUP, 0)?;
         // The first entry is never a command, and storing the initial state may have deleted only that one.
         let first = if found.base.index > Index(1) { from.max(found.base.index.next()) } else { from };
@@ -175,6 +191,19 @@ impl StoredData {
         let entries = commands.map(|(index, entry)| (index, entry.data.clone())).collect();
         let next = batches.last().map_or(end, EntryBatch::last).next();
         Ok(LogPage { first, entries, ineffective: Vec::new(), next, end })
+    }
+}
+
+/// A stopped node's tables.
+struct StoppedTables {
+    source: Box<dyn SnapshotSource>,
+    /// Keeps the source's pin valid.
+    _engine: LevelMachine,
+}
+
+impl SnapshotSource for StoppedTables {
+    fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>, StorageError> {
+        self.source.read(bytes_max)
     }
 }
 

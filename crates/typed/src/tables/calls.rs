@@ -106,7 +106,9 @@ impl<M: TypedMachine> InTables<M> {
     ) -> Result<std::result::Result<T, String>> {
         let outcome = match self.transact(is_limited, || call(machine, context)) {
             (Some(Fault::Storage(error)), _) => return Err(error),
-            (Some(Fault::Schema(why)), _) => return Err(self.stored.misread(&why)),
+            (Some(Fault::Schema(why)), _) => {
+                return Err(self.stored.misread(&format!("at index {}, {why}", context.index())));
+            }
             (Some(Fault::Limit(why)), _) => Err(why),
             (None, result) => Ok(result.unwrap_or_else(|payload| resume_unwind(payload))),
         };

@@ -185,7 +185,7 @@ impl StoredTables {
     /// Returns the error that suspends a replica which has found a row that breaks the row rule.
     pub(super) fn misread(&self, why: &str) -> StorageError {
         self.refusal(&format!(
-            "{why}; a row's type may only gain Option fields and variants, so keep a renamed field's name with #[serde(rename)], and make any other change in a new table"
+            "{why}; a row's type may only gain Option fields and variants, so keep a renamed field's name with #[serde(rename)], and make any other change in a new table; if two releases have written different fields or variants, declare both"
         ))
     }
 
