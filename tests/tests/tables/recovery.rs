@@ -132,7 +132,7 @@ async fn trio() -> (Vec<Node>, usize, Arc<dyn KvStore>) {
     let stores = peers.map(|_| coracle::open_store(&"memory:".parse().unwrap()).unwrap());
     let build = |at: usize| {
         let builder = Node::builder().network(&network).address(peers[at]).peers(peers).store(stores[at].clone());
-        builder.state_machine(Typed::new(Theater::with_seats(100))).build()
+        builder.verify_interval(None).state_machine(Typed::new(Theater::with_seats(100))).build()
     };
     let nodes = try_join_all((0..3).map(build)).await.unwrap();
     let follower = nodes.iter().rposition(|node| !node.is_leader()).unwrap();
