@@ -4,7 +4,7 @@
 
 use std::{env, path::PathBuf};
 
-use crate::scope::skip;
+use crate::{binary::binary, scope::skip};
 
 /// A released version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,11 +25,17 @@ pub const V0_1_2: Release = Release { version: "0.1.2", format: 9 };
 pub const V0_1_3: Release = Release { version: "0.1.3", format: 15 };
 /// Version 0.1.4.
 pub const V0_1_4: Release = Release { version: "0.1.4", format: 19 };
+/// Version 0.2.0.
+pub const V0_2_0: Release = Release { version: "0.2.0", format: 26 };
 
 impl Release {
-    /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_4`, or reports the test as skipped.
+    /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_4`, or reports the test as skipped. For the
+    /// workspace's own version, it is the binary under test.
     pub fn binary(self) -> Option<PathBuf> {
         let version = self.version;
+        if version == env!("CARGO_PKG_VERSION") {
+            return Some(binary().to_owned());
+        }
         let variable = format!("CORACLE_BIN_{}", version.replace('.', "_"));
         let path = env::var_os(&variable).map(PathBuf::from);
         if path.is_none() {

@@ -40,8 +40,7 @@ pub enum ClusterFormat {
     /// Adds [dated time entries](crate::Entry::dated_time), the [archive record](crate::Membership::archive_record),
     /// and the expiry of idle sessions' replies. Typed state machines gain runs, callers, wall time, a random seed and
     /// announced commands, and may have tables. In the key-value store, TTLs count outages and may exceed ten years,
-    /// keyspace events are disabled by default, and a doubtful majority rebuilds no replica. This format is a draft,
-    /// whose number changes whenever its contents do.
+    /// keyspace events are disabled by default, and a doubtful majority rebuilds no replica.
     V0_2_0 = 26,
 }
 

@@ -17,11 +17,16 @@
 //! CORACLE_BIN_0_1_4=$(cargo xtask released 0.1.4) CORACLE_TEST_FULL=1 CORACLE_WRITE_FIXTURES=1 \
 //! cargo test -p coracle-tests --test integration -- fresh_data_of_0_1_4 fresh_cluster_of_0_1_4
 //! ```
+//!
+//! The workspace's own version needs no binary, and also has `fresh_machines_of_0_2_0`. Never write a version's
+//! archives with a later commit than its release.
 
 mod cluster;
 mod format_15;
 mod format_19;
+mod format_26;
 mod format_9;
+mod machines;
 mod service;
 mod typed;
 
@@ -55,7 +60,7 @@ use coracle_tests::{
     node::Node,
     ports,
     redis::Redis,
-    release::{Release, V0_1_1, V0_1_2, V0_1_3, V0_1_4},
+    release::{Release, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_2_0},
     scope::{has_redis, is_full_run, require, runs_all_rounds},
     wait::TIMEOUT,
 };
@@ -260,6 +265,9 @@ async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
     if release.format >= V0_1_4.format {
         format_19::write(&single).await;
     }
+    if release.format >= V0_2_0.format {
+        format_26::write(&single).await;
+    }
     if name == "file" {
         for (export, file) in [("backup", "backup"), ("dump", "dump.ndjson"), ("dump", "dump.csv")] {
             single.admin(&[export, &text(&path(file))]);
@@ -309,6 +317,15 @@ async fn check_keys(release: Release, single: &Single, user: Option<&str>) {
     assert_eq!(command("ZCARD app:zset").query(&mut redis), Ok(2));
 }
 
+/// Checks whether the TTLs in a directory or a backup have counted its age.
+async fn check_ttls(release: Release, single: &Single, user: Option<&str>) {
+    if release.format >= V0_2_0.format {
+        format_26::check_ttls(single, user).await;
+    } else if release == V0_1_4 {
+        format_19::check_short_ttls(single, user).await;
+    }
+}
+
 /// Checks keys, users, leases and sessions, after the switch to the latest format.
 async fn check_all(release: Release, single: &Single) {
     let (admin, app) = (single.client(Some("admin")), single.client(Some("app")));
@@ -318,6 +335,7 @@ async fn check_all(release: Release, single: &Single) {
         assert!(tokio::time::Instant::now() < deadline, "the cluster did not switch its format");
     }
     check_keys(release, single, Some("admin")).await;
+    check_ttls(release, single, Some("admin")).await;
     if release.format >= V0_1_2.format {
         format_9::check_settings(single).await;
     }
@@ -410,6 +428,7 @@ async fn check_backup(release: Release) {
     let single = Single::start(|_| {});
     single.cluster.cli(&["restore", &backup, "--prefix", "", PATIENT]).expect(0);
     check_keys(release, &single, None).await;
+    check_ttls(release, &single, None).await;
 }
 
 async fn check_dumps(release: Release) {
@@ -420,6 +439,10 @@ async fn check_dumps(release: Release) {
         let dump = fs::read(folder.path().join(file)).unwrap();
         coracle_with(["load", PATIENT, "--endpoints", &single.cluster.endpoints()], &dump).expect(0);
         check_keys(release, &single, None).await;
+        // A dump holds the time that was left.
+        if release.format >= V0_1_4.format {
+            format_19::check_short_ttls(&single, None).await;
+        }
     }
 }
 
@@ -512,4 +535,24 @@ async fn dumps_of_0_1_4_load_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fresh_data_of_0_1_4_opens_whole() {
     check_fresh_data(V0_1_4, &format_19::FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_data_of_0_2_0_opens_whole_and_replays_with_its_old_results() {
+    check_archives(V0_2_0, &format_19::FIXTURES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_0_2_0_restores_whole() {
+    check_backup(V0_2_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dumps_of_0_2_0_load_whole() {
+    check_dumps(V0_2_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_data_of_0_2_0_opens_whole() {
+    check_fresh_data(V0_2_0, &format_19::FIXTURES).await;
 }

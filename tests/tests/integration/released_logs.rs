@@ -3,7 +3,8 @@
 //! A fixture holds logs from the state machine tests of that release, recorded in its `LevelMachine::apply`. It omits
 //! tests that bypass the log, and version 0.1.0's replies to malformed commands, which later releases have reworded.
 //! Version 0.1.4 applied 0.1.3's logs with its own cluster format, and the logs that its server wrote for random Redis
-//! commands, etcd requests, users and expiring keys.
+//! commands, etcd requests, users and expiring keys. Version 0.2.0 applied the start of each of those with its own
+//! format, and logs from the tests of its nodes and ports.
 //!
 //! Each record is a tag, a big-endian `u32` length, and data:
 //!
@@ -63,7 +64,7 @@ fn replay(mut records: Bytes) -> (usize, Vec<String>) {
 
 #[test]
 fn c26_logs_of_every_release_replay_to_the_same_replies_and_state() {
-    for release in ["0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4"] {
+    for release in ["0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.2.0"] {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/{release}/logs.gz"));
         let (logs, differences) = replay(Command::new("gzip").arg("-dc").arg(fixture).output().unwrap().stdout.into());
         assert!(logs >= 10 && differences.is_empty(), "{release}, {logs} logs:\n{}", differences.join("\n"));

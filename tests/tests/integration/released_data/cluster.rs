@@ -1,4 +1,4 @@
-//! The directories of a three-node cluster of version 0.1.4, and the encrypted archive that it wrote.
+//! The directories of a three-node cluster of version 0.1.4 or later, and the encrypted archive that it wrote.
 //!
 //! The nodes have different stores. The last one was killed halfway, and the others after the last write.
 
@@ -9,7 +9,7 @@ use coracle_tests::{
     cluster::Cluster,
     files::copy_folder,
     node::Node,
-    release::V0_1_4,
+    release::{Release, V0_1_4, V0_2_0},
     scope::{require, runs_all_rounds},
     state::{self, State},
     wait::eventually,
@@ -101,7 +101,7 @@ async fn check_archive(folder: &Path) {
 }
 
 /// Starts the nodes at new addresses. The last one has to catch up, and the leader has to continue the archive.
-async fn check_cluster(folder: &Path) {
+async fn check_cluster(release: Release, folder: &Path) {
     let cluster = Cluster::configured(3, &[], |nodes| {
         nodes.iter().for_each(|node| copy_folder(&folder.join(&node.name), &node.data));
         configure(nodes, folder);
@@ -117,14 +117,28 @@ async fn check_cluster(folder: &Path) {
     });
     // A replica that differs is rebuilt, and then agrees.
     cluster.nodes.iter().for_each(|node| assert!(!node.log().contains("diverged"), "{}", node.log_tail()));
+    if release.format >= V0_2_0.format {
+        // The cluster remembers the folder in which the archive was written.
+        cluster.cli(&["archive", "enable", PATIENT]).expect(0);
+    }
     fill(&cluster, folder, 2 * KEYS + 1).await;
     drop(cluster);
     check_restore(folder, "latest", 2 * KEYS + 1).await;
 }
 
+async fn check_fresh_cluster(release: Release) {
+    require!(runs_all_rounds());
+    let Some(binary) = release.binary() else { return };
+    let folder = tempfile::tempdir().unwrap();
+    write(folder.path(), &binary).await;
+    pack_on_request(release, "cluster", folder.path());
+    check_archive(folder.path()).await;
+    check_cluster(release, folder.path()).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_cluster_of_0_1_4_opens_whole_and_continues_its_archive() {
-    check_cluster(unpack(V0_1_4, "cluster").path()).await;
+    check_cluster(V0_1_4, unpack(V0_1_4, "cluster").path()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -134,11 +148,20 @@ async fn c26_c40_archive_of_0_1_4_restores_to_a_time_a_revision_and_its_end() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fresh_cluster_of_0_1_4_opens_whole() {
-    require!(runs_all_rounds());
-    let Some(binary) = V0_1_4.binary() else { return };
-    let folder = tempfile::tempdir().unwrap();
-    write(folder.path(), &binary).await;
-    pack_on_request(V0_1_4, "cluster", folder.path());
-    check_archive(folder.path()).await;
-    check_cluster(folder.path()).await;
+    check_fresh_cluster(V0_1_4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_cluster_of_0_2_0_opens_whole_and_continues_its_archive() {
+    check_cluster(V0_2_0, unpack(V0_2_0, "cluster").path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_c40_archive_of_0_2_0_restores_to_a_time_a_revision_and_its_end() {
+    check_archive(unpack(V0_2_0, "cluster").path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_cluster_of_0_2_0_opens_whole() {
+    check_fresh_cluster(V0_2_0).await;
 }

@@ -11,8 +11,8 @@ use super::{Single, command};
 /// Every store, after a clean stop and after a kill.
 pub(super) const FIXTURES: [&str; 8] =
     ["file", "file-killed", "file-memory", "file-memory-killed", "sled", "sled-killed", "redis", "redis-killed"];
-/// Far shorter than the archives' age. These releases store no wall time, so their downtime must not count.
-const SHORT_TTL: Duration = Duration::from_secs(900);
+/// Far shorter than the archives' age. This release stores no wall time, so its downtime must not count.
+pub(super) const SHORT_TTL: Duration = Duration::from_secs(900);
 /// Number of packed hashes in one script, which together are large enough to be logged as edits.
 const EDITED_HASHES: usize = 20;
 const FIELD_BYTES: usize = 4000;
@@ -59,6 +59,11 @@ pub(super) async fn check_keys(single: &Single, user: Option<&str>) {
     assert_eq!(db.get(long_key()).await.unwrap().unwrap(), "new");
 
     assert_eq!(db.get("expired").await, Ok(None));
+}
+
+/// Checks that the TTLs have not counted the time since the release stopped.
+pub(super) async fn check_short_ttls(single: &Single, user: Option<&str>) {
+    let (db, mut redis) = (Level::new(single.client(user)), single.redis(user));
     let (field_seconds,): (u64,) = command("HTTL short-field FIELDS 1 field").query(&mut redis).unwrap();
     for left in [db.time_to_live("short-ttl").await.unwrap().unwrap(), Duration::from_secs(field_seconds)] {
         assert!((SHORT_TTL / 3..SHORT_TTL + Duration::from_secs(2)).contains(&left), "{left:?}");
