@@ -398,7 +398,8 @@ fn warn_of_ignored_options(options: &GroupOptions, start: &StartOptions, state: 
         _ => {}
     }
     let Some(recorded) = restored.latest.node(own.id) else { return };
-    if own.addresses.iter().all(|address| !recorded.addresses.contains(address)) {
+    // A restore or a recovery records no address.
+    if !recorded.addresses.is_empty() && own.addresses.iter().all(|address| !recorded.addresses.contains(address)) {
         tracing::info!(
             recorded = recorded.addresses.join(", "),
             "this node has moved; announcing its new addresses to the other members"
