@@ -97,6 +97,17 @@ jobs:
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
 
+  simulators:
+    name: Simulators
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: cargo xtask sim --seeds 150
+      - run: cargo xtask sim --faults slow --seeds 30
+      - run: cargo xtask sim --server --all-profiles --each-workload --minutes 15
+
   bugs:
     name: Deliberate bugs
     runs-on: ubuntu-latest
@@ -108,7 +119,7 @@ jobs:
       - run: cargo xtask sim --server --bugs
 
   releases:
-    name: Released versions and all rounds
+    name: Released versions and long tests
     runs-on: ubuntu-latest
     timeout-minutes: 180
     steps:

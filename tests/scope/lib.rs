@@ -14,34 +14,15 @@ pub use self::redis::{has_redis, has_redis_7_0, redis_server};
 
 /// Variable that `cargo xtask test --full` sets.
 pub const FULL_VARIABLE: &str = "CORACLE_TEST_FULL";
-/// Variable that `cargo xtask test --few-rounds` sets.
-pub const FEW_ROUNDS_VARIABLE: &str = "CORACLE_TEST_FEW_ROUNDS";
 
-fn is_set(variable: &str) -> bool {
-    env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
-}
-
-/// Returns whether the long tests run, and tests may download other programs.
+/// Returns whether the long tests and repetitions run, and tests may download other programs.
 pub fn is_full_run() -> bool {
-    is_set(FULL_VARIABLE)
+    env::var_os(FULL_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0")
 }
 
-/// Returns whether tests run their long repetitions, which a full run does unless it has `--few-rounds`.
-pub fn is_all_rounds_run() -> bool {
-    is_full_run() && !is_set(FEW_ROUNDS_VARIABLE)
-}
-
-/// Returns `full` in a run with [all rounds](is_all_rounds_run), and `quick` otherwise.
+/// Returns `full` in a [full run](is_full_run), and `quick` otherwise.
 pub fn quick_or_full<T>(quick: T, full: T) -> T {
-    if is_all_rounds_run() { full } else { quick }
-}
-
-/// Returns whether this run has all rounds, and reports a skip if not. This guards the most expensive tests.
-pub fn runs_all_rounds() -> bool {
-    if !is_all_rounds_run() {
-        skip("all-rounds", "the longest tests run with `cargo xtask test --full`, unless it has `--few-rounds`");
-    }
-    is_all_rounds_run()
+    if is_full_run() { full } else { quick }
 }
 
 /// Returns whether this is a full run, and reports a skip if not.

@@ -12,7 +12,7 @@ use coracle::level::Level;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
-use crate::{scope::is_all_rounds_run, wait::eventually};
+use crate::{scope::is_full_run, wait::eventually};
 
 /// Number of further acknowledged writes that count as progress.
 const PROGRESS: usize = 20;
@@ -41,7 +41,7 @@ impl Load {
         let task = tokio::spawn(async move {
             let (acknowledged, is_over, key) = load;
             while !is_over.load(Ordering::SeqCst) {
-                if !is_all_rounds_run() {
+                if !is_full_run() {
                     tokio::time::sleep(QUICK_PAUSE).await;
                 }
                 let sum = level.increment(&key, 1).await.unwrap();

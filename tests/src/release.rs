@@ -29,8 +29,8 @@ pub const V0_1_4: Release = Release { version: "0.1.4", format: 19 };
 pub const V0_2_0: Release = Release { version: "0.2.0", format: 26 };
 
 impl Release {
-    /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_4`, or reports the test as skipped. For the
-    /// workspace's own version, it is the binary under test.
+    /// Returns the path in this version's variable, such as `CORACLE_BIN_0_1_4`, or reports the test as skipped. For
+    /// the workspace's own version, it is the binary under test.
     pub fn binary(self) -> Option<PathBuf> {
         let version = self.version;
         if version == env!("CARGO_PKG_VERSION") {

@@ -77,7 +77,7 @@ enum Stage {
     Qemu,
     /// The API documentation (not timed)
     Docs,
-    /// Every test, with all rounds (not timed)
+    /// Every test, including the long ones (not timed)
     Tests,
     /// The last release's documented programs (not timed)
     Examples,

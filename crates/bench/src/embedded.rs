@@ -1,7 +1,7 @@
 //! `cargo xtask bench embedded`: three applications with TCP and a synced log, on Coracle and on hiqlite.
 //!
-//! Each application keeps a map in memory, or with `--accounts`, a ledger on disk. Its clients are tasks in the leader's
-//! process, which put 100 bytes or transfer money, and wait for the result.
+//! Each application keeps a map in memory, or with `--accounts`, a ledger on disk. Its clients are tasks in the
+//! leader's process, which put 100 bytes or transfer money, and wait for the result.
 
 mod hiqlite;
 pub mod host;

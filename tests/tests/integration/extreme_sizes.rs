@@ -16,7 +16,7 @@ use coracle_core::FORMAT_MAX;
 use coracle_tests::{
     cluster::Cluster,
     redis::Redis,
-    scope::{has_redis, require, runs_all_rounds},
+    scope::{has_redis, require, runs_long_tests},
     wait::TIMEOUT,
 };
 
@@ -159,7 +159,7 @@ async fn remove_huge_ranking(node: &coracle::Node) -> Error {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_no_reply_can_hold_are_not_removed() {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let node = embed("memory:", FORMAT_MAX).await;
     let error = remove_huge_ranking(&node).await;
     assert!(matches!(error, Error::LimitExceeded { .. }), "{error}");
@@ -168,7 +168,7 @@ async fn members_that_no_reply_can_hold_are_not_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c26_backup_with_a_huge_reply_from_format_15_is_readable() {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let node = embed("memory:", 15).await;
     remove_huge_ranking(&node).await;
     let found = node.db().get("r").await;

@@ -26,7 +26,7 @@ use coracle_tests::{
     cluster::Cluster,
     http,
     redis::Redis,
-    scope::{has_redis, quick_or_full, require, runs_all_rounds, skip},
+    scope::{has_redis, quick_or_full, require, runs_long_tests, skip},
     wait::eventually_correct,
 };
 use tokio::{
@@ -175,7 +175,7 @@ async fn c34_every_entry_runs_on_sled_redis_and_memory() {
 
 #[test]
 fn greedy_user_hurts_neither_the_nodes_nor_another_user() {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let scale = if env::var_os("CORACLE_GREEDY_FULL").is_some() { &FULL } else { &SHORT };
     let entries = entries(scale);
     let _crowd = CROWD.blocking_lock();

@@ -17,7 +17,7 @@ use coracle_tests::{
     cluster::Cluster,
     ports,
     release::{V0_1_3, V0_1_4},
-    scope::{is_all_rounds_run, skip},
+    scope::{is_full_run, skip},
     wait::{eventually, wait_until},
 };
 use redis::{Commands, Connection, Value};
@@ -137,7 +137,7 @@ fn in_each_mode(compare: impl Fn(Mode) -> Vec<String>) {
         Mode { has_history: false, is_full: true, is_held: false },
         Mode { has_history: true, is_full: false, is_held: true },
     ];
-    let count = if is_long() || is_all_rounds_run() { modes.len() } else { 1 };
+    let count = if is_long() || is_full_run() { modes.len() } else { 1 };
     let failures: Vec<String> = modes.into_iter().take(count).flat_map(compare).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
@@ -159,7 +159,7 @@ fn many_small_collections_work_as_in_0_1_3_and_0_1_4() {
 #[test]
 fn large_elements_work_as_in_0_1_3_and_0_1_4() {
     if !is_long() {
-        return skip("all-rounds", "set CORACLE_THRESHOLDS_FULL, as `cargo xtask soak` does");
+        return skip("--full", "set CORACLE_THRESHOLDS_FULL, as `cargo xtask soak` does");
     }
     in_each_mode(|mode| {
         cases::around_the_read_limit(mode.has_history).flat_map(|case| compare(mode, &[case])).collect()

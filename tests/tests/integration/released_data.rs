@@ -61,7 +61,7 @@ use coracle_tests::{
     ports,
     redis::Redis,
     release::{Release, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_2_0},
-    scope::{has_redis, is_full_run, require, runs_all_rounds},
+    scope::{has_redis, is_full_run, require, runs_long_tests},
     wait::TIMEOUT,
 };
 use tempfile::TempDir;
@@ -447,7 +447,7 @@ async fn check_dumps(release: Release) {
 }
 
 async fn check_fresh_data(release: Release, names: &[&str]) {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let Some(binary) = release.binary() else { return };
     for name in names.iter().filter(|name| !name.starts_with("redis") || has_redis()) {
         let folder = write_fixture(release, name, &binary).await;

@@ -20,7 +20,7 @@ use clap::Args;
 use crate::{
     process::{builder, cargo, executable_of, remove_dir, root, stdout_of, tail},
     released::Release,
-    test::FULL_PROFILE,
+    test::QUICK_PROFILE,
 };
 
 const RELEASE: Release = Release::V0_1_4;
@@ -47,7 +47,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         fs::create_dir_all(&folder)?;
         fs::write(folder.join(format!("{TEST}.rs")), crate_root)?;
         let built =
-            executable_of(cargo().args(["test", FULL_PROFILE, "--workspace", "--no-run", "--test", TEST]), TEST);
+            executable_of(cargo().args(["test", QUICK_PROFILE, "--workspace", "--no-run", "--test", TEST]), TEST);
         // Left in place, the test would become part of every test build.
         remove_dir(&folder)?;
         let tests = built.with_context(|| format!("a program of {RELEASE} is broken; see {PACKAGE}/README.md"))?;

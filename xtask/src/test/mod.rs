@@ -12,12 +12,12 @@ use std::{ffi::OsString, num::NonZero};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use coracle_test_scope::{FEW_ROUNDS_VARIABLE, FULL_VARIABLE};
+use coracle_test_scope::FULL_VARIABLE;
 
 pub(crate) use self::{
     output::{Counts, failed},
     skips::skips,
-    suite::{FULL_PROFILE, Suite, build},
+    suite::{FULL_PROFILE, QUICK_PROFILE, Suite, build},
 };
 use crate::process::{cargo, step};
 
@@ -27,9 +27,6 @@ pub(crate) struct Options {
     /// Also run the long repetitions, and download the programs that tests compare with
     #[arg(long)]
     full: bool,
-    /// With --full, repeat tests only as often as a quick run does, and skip the most expensive ones
-    #[arg(long, requires = "full")]
-    few_rounds: bool,
     /// Build the tests without running them
     #[arg(long)]
     no_run: bool,
@@ -37,7 +34,13 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value = "3")]
     jobs: NonZero<usize>,
     /// Fail if a test is skipped, unless what it needs is in this comma-separated list [default: allow all skips]
-    #[arg(long, value_name = "REQUIREMENTS", value_delimiter = ',', conflicts_with = "args")]
+    #[arg(
+        long,
+        value_name = "REQUIREMENTS",
+        value_delimiter = ',',
+        allow_hyphen_values = true,
+        conflicts_with = "args"
+    )]
     allow_skips: Option<Vec<String>>,
     /// Run only `cargo test --workspace` with these arguments
     #[arg(last = true)]
@@ -46,7 +49,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     println!("== building all tests");
-    let profile = if options.full { FULL_PROFILE } else { suite::QUICK_PROFILE };
+    let profile = if options.full { FULL_PROFILE } else { QUICK_PROFILE };
     let built = build(profile)?;
     if options.no_run {
         return Ok(());
@@ -55,7 +58,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut variables = vec![("CORACLE_BIN", built.binary.into_os_string())];
     variables.extend(programs.into_iter().map(|(name, path)| (name, path.into())));
     variables.extend(options.full.then(|| (FULL_VARIABLE, "1".into())));
-    variables.extend(options.few_rounds.then(|| (FEW_ROUNDS_VARIABLE, "1".into())));
     for (name, value) in &variables {
         println!("== {name}={}", value.display());
     }

@@ -37,7 +37,7 @@ pub(crate) struct Built {
 }
 
 /// Cargo's option for the quick tests, which leaves the simulators unoptimized.
-pub(super) const QUICK_PROFILE: &str = "--profile=test";
+pub(crate) const QUICK_PROFILE: &str = "--profile=test";
 /// Cargo's option for the long tests.
 pub(crate) const FULL_PROFILE: &str = "--profile=dev";
 

@@ -10,7 +10,7 @@ use coracle_level::{
     store::{KvExt, WriteRequest},
 };
 use coracle_redis::check::check;
-use coracle_test_scope::{require, runs_all_rounds};
+use coracle_test_scope::{require, runs_long_tests};
 use tokio::time::timeout;
 
 use crate::{
@@ -88,7 +88,7 @@ async fn c33_trim_of_a_few_large_elements_leaves_their_rows_to_the_sweeper() {
 
 #[tokio::test]
 async fn expired_fields_beyond_the_read_limit_are_purged() {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let (kv, mut client) = with_large_elements("HSET k #", 92).await;
     client.ask(&format!("HPEXPIRE k 1 FIELDS 92 {}", numbers(92))).await;
     start(kv).await;
@@ -97,7 +97,7 @@ async fn expired_fields_beyond_the_read_limit_are_purged() {
 
 #[tokio::test]
 async fn c33_trim_beyond_the_read_limit_keeps_the_ttl() {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let (kv, mut client) = with_large_elements("RPUSH k", 92).await;
     client.ask("EXPIRE k 9999").await;
     assert_eq!(client.ask("LTRIM k 90 -1").await, "+OK");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_sim::{Bug, FaultMix, Invariant, Nodes, Options, Plan, Report, run_seed};
-use coracle_test_scope::{is_all_rounds_run, quick_or_full, require, runs_long_tests};
+use coracle_test_scope::{is_full_run, quick_or_full, require, runs_long_tests};
 
 /// Seeds for each setting in a quick run. They check the invariants, but are too few to reach every milestone.
 const QUICK_SEEDS: u64 = 2;
@@ -50,7 +50,7 @@ fn check_setting(setting: &str, milestone: &str) {
             Err(failure) => panic!("{failure}"),
         }
     }
-    assert!(!is_all_rounds_run() || sum.milestones.of(milestone) > 0, "{sum}");
+    assert!(!is_full_run() || sum.milestones.of(milestone) > 0, "{sum}");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn check_feature(setting: &str, seeds: u64, milestones: &[&str]) {
         sum.add(&plan.parse::<Plan>().unwrap().run().unwrap_or_else(|failure| panic!("{failure}")));
     }
     for milestone in milestones {
-        assert!(!is_all_rounds_run() || sum.milestones.of(milestone) > 0, "{milestone}: {sum}");
+        assert!(!is_full_run() || sum.milestones.of(milestone) > 0, "{milestone}: {sum}");
     }
 }
 

@@ -10,7 +10,7 @@ use coracle_tests::{
     files::copy_folder,
     node::Node,
     release::{Release, V0_1_4, V0_2_0},
-    scope::{require, runs_all_rounds},
+    scope::{require, runs_long_tests},
     state::{self, State},
     wait::eventually,
 };
@@ -127,7 +127,7 @@ async fn check_cluster(release: Release, folder: &Path) {
 }
 
 async fn check_fresh_cluster(release: Release) {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     let Some(binary) = release.binary() else { return };
     let folder = tempfile::tempdir().unwrap();
     write(folder.path(), &binary).await;

@@ -1,4 +1,4 @@
-//! The data that version 0.2.0 adds to its fixtures: dated time entries, and TTLs that count outages or exceed ten years.
+//! The data that version 0.2.0 adds to its fixtures: TTLs that count outages or exceed ten years.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

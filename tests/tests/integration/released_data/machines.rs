@@ -22,7 +22,7 @@ use coracle_archive::{Archive, Directory, Until};
 use coracle_tests::{
     files::copy_folder,
     release::V0_2_0,
-    scope::{require, runs_all_rounds},
+    scope::{require, runs_long_tests},
 };
 use coracle_wait::{TIMEOUT, until_async};
 use futures_util::future::try_join_all;
@@ -231,7 +231,7 @@ async fn c26_tables_of_0_2_0_open_whole() {
 /// Shows whether a failure of the other tests is about compatibility.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fresh_machines_of_0_2_0_open_whole() {
-    require!(runs_all_rounds());
+    require!(runs_long_tests());
     check_fresh::<Raffle>("file", "machine").await;
     check_fresh::<Depot>("file", "tables-file").await;
     check_fresh::<Depot>("sled", "tables-sled").await;
