@@ -75,7 +75,9 @@ fn run_plan(plan: &Plan, make: &dyn Fn(&mut Rng) -> Box<dyn Workload>) -> Result
 }
 
 fn level(plan: &Plan) -> impl Fn(&mut Rng) -> Box<dyn Workload> {
-    move |rng| Box::new(LevelWorkload::new(rng, &plan.options).with_edits(plan.shape.has_edits))
+    // The model does not know the formats that refuse edits.
+    let has_edits = plan.shape.has_edits && !plan.shape.is_upgraded;
+    move |rng| Box::new(LevelWorkload::new(rng, &plan.options).with_edits(has_edits))
 }
 
 /// Runs a plan once, with clients of the level state machine.

@@ -35,7 +35,7 @@ const ERROR_CHARS_MAX: usize = 300;
 pub(super) struct Outcome {
     /// Size of the replies.
     pub(super) bytes: usize,
-    /// The last integer in a Redis reply.
+    /// The last integer in a Redis reply, or the length of its array if that is greater.
     pub(super) count: usize,
     /// The first error.
     pub(super) error: Option<String>,
@@ -128,13 +128,19 @@ async fn read_replies(
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
     let (mut line, mut string) = (String::new(), Vec::new());
+    let mut array_len = 0;
+    let mut unread_elements: usize = 0;
     // A subscriber receives messages after the end of its request.
     while outcome.bytes < bytes_max && (requests > 0 || bytes_max < usize::MAX) {
         line.clear();
         outcome.bytes += reader.read_line(&mut line).await?;
         let (kind, rest) = line.trim_end().split_at_checked(1).ok_or("the node closed the connection")?;
+        let is_element = unread_elements > 0;
+        unread_elements = unread_elements.saturating_sub(1);
         match (kind, rest.parse::<usize>()) {
             ("-", _) => outcome.fail(rest),
+            ("*", Ok(len)) => (array_len, unread_elements) = (len, len),
+            (":", Ok(count)) if is_element => outcome.count = count.max(array_len),
             (":", Ok(count)) => outcome.count = count,
             ("$" | "=", Ok(bytes)) => {
                 string.resize(bytes + 2, 0);
