@@ -130,7 +130,8 @@ impl Archive {
                     return Ok(false);
                 }
             }
-            Ok(shorter.end() >= longer.start())
+            // Pruning may have left nothing before the gap, apart from the late uploads in it.
+            Ok(shorter.end() >= longer.start() || shorter.segments.last().is_some_and(|span| is_in_gap(span, longer)))
         };
         // Damage leaves the choice to the operator.
         compare().or_else(|error: ArchiveError| if error.is_unreadable() { Ok(false) } else { Err(error) })

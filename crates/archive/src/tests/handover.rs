@@ -1,6 +1,14 @@
 //! Leaders that change, join and stop.
 
+use coracle::core::{ClusterId, Index};
+
 use super::*;
+use crate::{
+    TimelineId,
+    catalog::Listed,
+    name::{File, Group, Name, Run},
+    verify::missing_entries,
+};
 
 async fn with_short_logs(nodes: usize, archive: Archive) -> TestCluster {
     TestCluster::start_with(nodes, move |_, builder| short_log(builder).archive(archive.clone())).await
@@ -130,4 +138,28 @@ async fn c40_held_format_is_archived_without_a_record_and_adopted_afterwards() {
     sleep(20 * SECOND).await;
     assert_eq!(ranges(&archive), 1);
     record.into_iter().step_by(3).for_each(|state| expect_restorable(&archive, state));
+}
+
+#[test]
+fn c40_late_uploads_in_a_gap_stay_in_the_history_once_everything_before_them_is_pruned() {
+    let group = Group { cluster: ClusterId(1), number: 1, is_store: false };
+    let run = |id, fork, first| Run {
+        group,
+        timeline: TimelineId(1),
+        id,
+        parent: id - 1,
+        fork: Index(fork),
+        first: Index(first),
+    };
+    let segment = |first, last| File::Segment { first: Index(first), last: Index(last), time: 0 };
+    let base = |index| File::Base { index: Index(index), id: 1, parts: 0 };
+    // The successor knew of the entries up to 30, which are pruned.
+    let former = run(1, 0, 1);
+    let successor = run(2, 30, 80);
+    let objects = [(former, segment(31, 60)), (former, base(35)), (successor, segment(80, 99)), (successor, base(90))]
+        .map(|(run, file)| Listed { name: Name { run, file }, bytes: 1, modified: SystemTime::UNIX_EPOCH });
+    let histories = Bucket::default().archive().histories(&objects).unwrap();
+    let [history] = &histories[..] else { panic!("{histories:?}") };
+    assert_eq!(Vec::from_iter(history.ranges()), [Index(35)..=Index(60), Index(90)..=Index(99)]);
+    assert!(missing_entries(history, &histories).is_empty());
 }
