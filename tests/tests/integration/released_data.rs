@@ -20,6 +20,9 @@
 //!
 //! The workspace's own version needs no binary, and also has `fresh_machines_of_0_2_0`. Never write a version's
 //! archives with a later commit than its release.
+//!
+//! Version 0.1.1's archives cannot be written again, because it lacks the client's gRPC service. Their log ends with
+//! two entries whose results differ in format 9: a demoted user revokes a lease, and a removed user's session writes.
 
 mod cluster;
 mod format_15;
@@ -226,26 +229,6 @@ async fn write_base(single: &Single) {
     single.admin(&["snapshot"]);
 }
 
-/// Writes the end of the log, with entries that would have other results in cluster format 9.
-async fn write_tail(single: &Single) {
-    let db = Level::new(single.client(Some("admin")));
-    let [demoted, removed] = ["demoted", "removed"].map(|user| single.client(Some(user)));
-    let lease = grant(&demoted).await;
-    db.put_with("app:revoked", "1", Expiry::Lease(lease)).await.unwrap();
-    single.admin(&["user", "change", "demoted", "--role", "write:other:"]);
-    // Format 9 denies this, because the user may no longer write the key.
-    assert_eq!(demoted.update(WriteRequest::Revoke(lease), None).await, Ok(WriteResponse::Revoked(1)));
-
-    let pin = WriteRequest::Pin { hold: Duration::from_secs(86_400), revision: None };
-    let Ok(WriteResponse::Pinned(pin)) = removed.update(pin, None).await else { panic!("no pin") };
-    let session = removed.open_session().await.unwrap();
-    // In format 9, this releases the pin and the session.
-    single.admin(&["user", "remove", "removed"]);
-    let (txn, once) = visit(session);
-    db.kv().commit(txn, once).await.unwrap();
-    db.put("id/pin", pin.0.to_string()).await.unwrap();
-}
-
 /// Writes the contents of one archive with a release's binary.
 async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
     let (folder, mut redis) = (tempfile::tempdir().unwrap(), name.starts_with("redis").then(Redis::start));
@@ -255,10 +238,7 @@ async fn write_fixture(release: Release, name: &str, binary: &Path) -> TempDir {
         node.storage = Some(storage(name, &path("data"), redis.as_ref()));
     });
     write_base(&single).await;
-    match release {
-        V0_1_1 => write_tail(&single).await,
-        _ => format_9::write(&single, name == "file-killed").await,
-    }
+    format_9::write(&single, name == "file-killed").await;
     if release.format >= V0_1_3.format {
         format_15::write(&single).await;
     }
@@ -470,11 +450,6 @@ async fn backup_of_0_1_1_restores_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dumps_of_0_1_1_load_whole() {
     check_dumps(V0_1_1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fresh_data_of_0_1_1_opens_whole() {
-    check_fresh_data(V0_1_1, &FIXTURES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
