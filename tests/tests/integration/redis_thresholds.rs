@@ -159,7 +159,7 @@ fn many_small_collections_work_as_in_0_1_3_and_0_1_4() {
 #[test]
 fn large_elements_work_as_in_0_1_3_and_0_1_4() {
     if !is_long() {
-        return skip("--full", "set CORACLE_THRESHOLDS_FULL, as `cargo xtask soak` does");
+        return skip("soak", "set CORACLE_THRESHOLDS_FULL, as `cargo xtask soak` does");
     }
     in_each_mode(|mode| {
         cases::around_the_read_limit(mode.has_history).flat_map(|case| compare(mode, &[case])).collect()

@@ -1,7 +1,7 @@
 //! Changes of the transport or the storage, and lost disks, with restarts alone.
 
 use coracle_tests::{
-    certs, cli::coracle, cluster::Cluster, load::Load, node::Node, ports, scope::is_full_run, wait::eventually,
+    certs, cli::coracle, cluster::Cluster, load::Load, node::Node, ports, scope::quick_or_full, wait::eventually,
 };
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ async fn c01_two_rolling_restarts_turn_on_tls_or_change_the_transport() {
     certs::create(&certificates, &["127.0.0.1"]);
     cluster.nodes.iter_mut().for_each(|node| certs::set_certificate(node, &certificates, "127.0.0.1"));
     let load = Load::start(cluster.level(), "count");
-    let suffixes = if is_full_run() { &["/tls", "/tls/http"][..] } else { &["/tls"] };
+    let suffixes = quick_or_full(&["/tls"][..], &["/tls", "/tls/http"]);
     for suffix in suffixes {
         let new_ports = [(); 3].map(|()| ports::free());
         for (node, port) in cluster.nodes.iter_mut().zip(new_ports) {
@@ -65,7 +65,7 @@ async fn wipe_each_node(suffix: &'static str) {
         nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
     });
     let load = Load::start(cluster.level(), "count");
-    for at in 0..if is_full_run() { 3 } else { 1 } {
+    for at in 0..quick_or_full(1, 3) {
         load.wait_for_progress();
         let former = cluster.id(at);
         cluster.nodes[at].kill();
