@@ -276,7 +276,7 @@ pub trait StateReader: Send + Sync {
         false
     }
 
-    /// Returns whether the cluster format is below 25, where keyspace events are enabled until they are configured.
+    /// Returns whether the cluster format is below 26, where keyspace events are enabled until they are configured.
     fn has_default_events(&self) -> bool {
         false
     }

@@ -117,9 +117,9 @@ fn c29_tie_is_broken_only_by_a_replica_that_has_kept_its_own_state() {
 #[test]
 fn c29_suspect_that_has_spread_its_state_does_not_overwrite_the_last_healthy_copy() {
     // Released formats must replay with their own verdict.
-    let draft = ClusterFormat::V0_2_0.number();
+    let fixed = ClusterFormat::V0_2_0.number();
     for (format, is_absent, verdict) in
-        [(19, false, Verdict::Rebuilding), (draft, false, Verdict::Unconfirmed), (draft, true, Verdict::Unconfirmed)]
+        [(19, false, Verdict::Rebuilding), (fixed, false, Verdict::Unconfirmed), (fixed, true, Verdict::Unconfirmed)]
     {
         let members = voters(3).with_format(format);
         let mut table = Rounds::default();

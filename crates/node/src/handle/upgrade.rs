@@ -21,11 +21,16 @@ const FEATURES: [(ClusterFormat, &[&str]); 3] = [
     (
         ClusterFormat::V0_2_0,
         &[
+            "protection against rebuilds from a diverged replica",
+            "archive settings that the cluster remembers",
+            "atomic flushes of a large Redis database 0",
             "TTLs that count outages",
             "TTLs above ten years outside the Redis port",
             "expiry of idle clients' cached replies",
             "faster concurrent commands for typed state machines",
-            "new versions of typed state machines, and their callers, wall time and random numbers",
+            "new versions of typed state machines",
+            "commands of generated state machines and of tables",
+            "the caller, wall time and random numbers in a command's context",
         ],
     ),
 ];
