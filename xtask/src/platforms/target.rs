@@ -56,6 +56,8 @@ impl Target {
         // The cc crate's default flags name targets in a form that zig rejects.
         cargo.env("CRATE_CC_NO_DEFAULTS", "1");
         cargo.env(format!("CC_{name}"), format!("zig cc {} -g0 -fno-sanitize=undefined", self.zig));
+        // This comes last, and replaces a build script's `-march`, whose names for Arm zig rejects too.
+        cargo.env(format!("CFLAGS_{name}"), "-mcpu=baseline");
         cargo.env(format!("AR_{name}"), if self == Self::WINDOWS { "zig lib" } else { "zig ar" });
         Ok(())
     }
