@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     Call, Condition, Effect, Effects, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest,
-    collection::{CLAIMS, CollectionHead, ELEMENTS, EVENTS, is_client_key},
+    collection::{CollectionHead, EVENTS, is_client_key},
     history::Operand,
     packed::KEY_BYTES_MAX,
 };
@@ -127,9 +127,8 @@ impl Limits {
         within("batch_ops_max", EFFECTS_MAX, effects.expected.len() + effects.conditions.len() + effects.writes.len())?;
         effects.patches.iter().try_for_each(|patch| within("value_bytes_max", self.value_bytes_max, patch.end()))?;
         for (key, effect) in &effects.writes {
-            // An element's row contains its collection's key and its own name.
-            let limits = if is_client_key(key) && *effect != Effect::Delete { self } else { &Limits::CEILING };
-            within("key_bytes_max", limits.key_bytes_max, key.len())?;
+            let limits = if *effect == Effect::Delete { &Limits::CEILING } else { self };
+            within("key_bytes_max", limits.key_bytes_max_for(key), key.len())?;
             if let Effect::Put(value, _) = effect {
                 // Heads and events contain keys and element names, whose sizes have limits of their own.
                 let is_internal = key.starts_with(EVENTS) || CollectionHead::parse(value).is_some();
@@ -187,13 +186,9 @@ impl Limits {
         within("batch_bytes_max", self.batch_bytes_max, bytes)
     }
 
-    /// Returns the limit for a key. The rows of elements and claims contain their collection's key, and more.
+    /// Returns the limit for a key. The internal rows of a collection contain its key, and more.
     fn key_bytes_max_for(&self, key: &[u8]) -> usize {
-        if key.starts_with(ELEMENTS) || key.starts_with(CLAIMS) {
-            Limits::CEILING.key_bytes_max
-        } else {
-            self.key_bytes_max
-        }
+        if is_client_key(key) { self.key_bytes_max } else { Limits::CEILING.key_bytes_max }
     }
 
     /// Checks the keys in a read.
@@ -308,6 +303,7 @@ fn check_duration(name: &str, duration: Duration, max: Duration) -> Result<()> {
 mod tests {
     use super::*;
     use crate::SessionLimits;
+    use crate::collection::ELEMENTS;
     use crate::{Op, Txn};
 
     fn put(key: usize, value: usize) -> Op {

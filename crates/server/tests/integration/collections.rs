@@ -282,6 +282,38 @@ fn collections_larger_than_a_transaction_are_copied_whole() {
 }
 
 #[test]
+fn collections_with_the_longest_keys_are_copied() {
+    let (mut store, folder) = (Store::start(), tempfile::tempdir().unwrap());
+    let (dump, backup) = (path(folder.path(), "dump"), path(folder.path(), "backup"));
+    // The list is copied in parts, under a guard. The hash needs a timer.
+    let (list, hash) = ("l".repeat(4096), "h".repeat(4096));
+    store.run(&[&format!("RPUSH {list}{}", " element".repeat(600)), &format!("HSETEX {hash} EX 3600 FIELDS 1 f v")]);
+    store.node.ok(&["dump", &dump]);
+    store.node.ok(&["backup", &backup]);
+    for command in [&["load", &dump][..], &["restore", &backup, "--prefix", ""]] {
+        store.run(&["FLUSHALL"]);
+        store.node.ok(command);
+        assert_eq!(store.query::<i64>(&format!("LLEN {list}")), 600);
+        assert!(store.query::<Vec<i64>>(&format!("HTTL {hash} FIELDS 1 f"))[0] > 3000);
+    }
+}
+
+#[test]
+fn restore_goes_on_after_a_collection_that_it_cannot_store() {
+    let (mut store, folder) = (Store::start(), tempfile::tempdir().unwrap());
+    let backup = path(folder.path(), "backup");
+    let long = |letter: &str| format!("RPUSH {}{}", letter.repeat(4096), " element".repeat(600));
+    store.run(&[&long("a"), &long("b"), "HSET user name ada"]);
+    store.node.ok(&["backup", &backup]);
+    let (code, _, messages) = store.node.run(&["restore", &backup, "--prefix", "old/"]);
+    assert_eq!(store.words("HGETALL old/user"), "name ada");
+    assert_eq!(code, 77);
+    for text in ["\"old/aaa", "\"old/bbb", "1 key stored, and 2 collections left out"] {
+        assert!(messages.contains(text), "{messages}");
+    }
+}
+
+#[test]
 fn full_copies_keep_streams_deadlines_long_names_databases_and_settings() {
     let (mut source, folder, long) = (Store::start(), tempfile::tempdir().unwrap(), "m".repeat(60_000));
     let members: String = (0..300).map(|number| format!(" {number} m{number}")).collect();

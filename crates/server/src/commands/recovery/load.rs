@@ -231,17 +231,25 @@ async fn put_absent(level: &Level, batch: &mut Vec<Record>) -> Result<(), Error>
 }
 
 /// Stores the Redis collections. Returns `stored` with their number added.
+///
+/// A rejected collection does not keep out the others, because a second run would stop at it again.
 async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: Stored) -> Outcome<Stored> {
-    while let Some(Written { stored: more, kept, mut rejected, .. }) =
+    let (mut last_rejection, mut left_out) = (None, 0);
+    while let Some(Written { stored: more, kept, rejected, .. }) =
         writer.write_batch().await.map_err(|failure| interrupted(failure, stored))?
     {
         stored.keys += more;
         stored.kept += kept;
-        if let Some((_, failure)) = rejected.pop() {
-            return Err(interrupted(failure, stored));
+        for (_, failure) in rejected {
+            left_out += 1;
+            if let Some(earlier) = last_rejection.replace(failure) {
+                out::message(format_args!("warning: {}", earlier.message));
+            }
         }
     }
-    Ok(stored)
+    let Some(failure) = last_rejection else { return Ok(stored) };
+    let (stored, left_out) = (count(stored.keys, "key", "keys"), count(left_out, "collection", "collections"));
+    Err(failure.hint(format!("{stored} stored, and {left_out} left out.")))
 }
 
 /// Describes a batch's failure, and names the key if it is too long.
