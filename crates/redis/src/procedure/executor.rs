@@ -47,7 +47,7 @@ use super::{
     link::{Event, ExecutorHandle, Link},
     long::{self, Finished, LongProcedures},
     message::{self, Message, TicketKey},
-    outbox::{is_final, is_refusal},
+    outbox::{as_unavailable, is_final, is_refusal},
     recent::Recent,
     runner::{Runner, as_retryable},
     speculation::Speculation,
@@ -467,7 +467,7 @@ impl Executor {
             }
             Err(error) => {
                 self.is_draining = true;
-                return self.fail(&job, Error::Unavailable(error.to_string()));
+                return self.fail(&job, as_unavailable(&error));
             }
         };
         if !matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_)) && !probes::WATCHED_KEYS_IGNORED.is_on() {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, Result, internal::simulator::limit, procedure::Effect};
+use coracle_level::{Result, internal::simulator::limit, procedure::Effect};
 use coracle_listener::cpu;
 
 use super::{
@@ -140,6 +140,6 @@ fn prepare(runner: &Runner, job: &Job) -> Result<Execution> {
         Err(error) if outbox::is_refusal(&error) => {
             Ok(Execution { outcome: Err(error), changes: Changes::default(), ..execution })
         }
-        Err(error) => Err(Error::Unavailable(error.to_string())),
+        Err(error) => Err(outbox::as_unavailable(&error)),
     }
 }

@@ -164,3 +164,11 @@ pub(super) fn is_final(error: &Error) -> bool {
 pub(super) fn is_refusal(error: &Error) -> bool {
     is_final(error) || matches!(error, Error::QuotaExceeded { .. })
 }
+
+/// Converts any other such error. The procedure had no effect, whether or not that entry committed.
+pub(super) fn as_unavailable(error: &Error) -> Error {
+    Error::Unavailable(match error {
+        Error::Unknown(_) | Error::SessionExpired(_) => "the large command was interrupted, and had no effect".into(),
+        error => error.to_string(),
+    })
+}

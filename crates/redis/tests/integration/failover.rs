@@ -129,6 +129,17 @@ async fn lose_each_reply(is_remote: bool) {
 }
 
 #[tokio::test]
+async fn large_command_that_cannot_stage_its_rows_says_that_it_had_no_effect() {
+    let (cluster, address) = Cluster::start().await;
+    let mut client = Client::connect(address).await;
+    // The port retries for ten seconds, and then returns the last error.
+    cluster.inject((0..10_000).map(|_| Fault::Rejected(Error::Unknown("the leader changed".to_owned()))));
+    let reply = client.ask_long("RPUSH jobs", vec!["x".repeat(1 << 20); 3]).await;
+    assert!(reply.starts_with("-CLUSTERDOWN ") && reply.ends_with("had no effect"), "{reply}");
+    assert_eq!(Client::connect(address).await.ask("LLEN jobs").await, ":0");
+}
+
+#[tokio::test]
 async fn connections_share_their_sessions() {
     let (cluster, address) = Cluster::start().await;
     for count in 1..=20 {
