@@ -51,7 +51,9 @@ impl Case {
         self.check(&site, "--storage file:restored");
 
         let stranger = Site::new(other);
-        stranger.fails(&format!("restore {} --storage file:new", site.path("running.backup").display()), 78, "tally");
+        let restore = format!("restore {} --storage file:new", site.path("running.backup").display());
+        stranger.fails(&restore, 78, "tally");
+        stranger.fails(&restore, 78, "with the application that wrote the data");
         stranger.fails(&format!("doctor {}", site.path(self.directory).display()), 78, "tally");
         assert!(!stranger.path("new").exists());
         site

@@ -19,7 +19,7 @@ use std::{
 
 use clap::Args;
 use coracle::{
-    BuildError, RecoveryError, StoppedNode,
+    BuildError, Configuration, RecoveryError, StartError, StoppedNode,
     level::{Revision, machine::BackupSummary},
     storage::StorageError,
 };
@@ -151,6 +151,12 @@ impl From<RecoveryError> for Failure {
                     None => failure.hint("Stop that process first."),
                 }
             }
+            RecoveryError::Store(BuildError::Start(StartError::Configuration(Configuration::StateMachine {
+                found,
+                expected,
+                ..
+            }))) => Failure::new(Code::Configuration, format!("the data belongs to {found}, not to {expected}"))
+                .hint("Run the command with the application that wrote the data."),
             RecoveryError::Store(error) => Failure::new(start_code(&error), text),
             RecoveryError::NotEmpty { .. } => {
                 let keys = " To load the keys into a running cluster instead, use --prefix.";
