@@ -27,7 +27,7 @@ pub const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// [`Limits::CEILING`] when they apply the write, because a node's configuration must not change what a log entry does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum key size. Default: 4 KiB. Only the ceiling limits the elements of Redis collections, and the keys that a
+    /// Maximum key size. Default: 4 KiB. Only the ceiling limits the Redis layer's internal rows, and the keys that a
     /// write merely reads or deletes, so that a key from a restore or from a node with a higher limit can be removed.
     pub key_bytes_max: usize,
     /// Maximum value size. Default: 1.5 MiB.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use self::view::{Keys, View, claim_value, node_value, parse_node_value};
 use crate::{
     Error, Incarnation, Node, Options, Result,
-    session::{Backend, News, Outcome, Reply, Request, Session, Update},
+    session::{Backend, CONFIRMED_TTL, News, Outcome, Reply, Request, Session, Update},
 };
 
 /// Maximum number of deaths in a transaction.
@@ -200,8 +200,9 @@ impl LevelSession {
                 }
             }
             Request::Confirm(death) => {
-                let keys = [self.keys.death(*death), self.keys.claim(*death)];
-                transact(&self.db, vec![], keys.iter().map(Step::del).collect(), vec![]).await?;
+                let remember = Step::put_with(self.keys.confirmed(*death), "", CONFIRMED_TTL);
+                let then = vec![Step::del(self.keys.death(*death)), Step::del(self.keys.claim(*death)), remember];
+                transact(&self.db, vec![], then, vec![]).await?;
             }
             Request::Leave(node) => {
                 let key = self.keys.node(&node.id);
@@ -235,7 +236,8 @@ impl LevelSession {
         let alive = self.keys.alive(&node.id);
         let then = vec![Step::put(&key, &self.value), Step::put_with(&alive, lease.to_string(), lease)];
         let otherwise = vec![Step::get(&key), Step::get(&alive)];
-        let conditions = vec![Condition::absent(&key), Condition::absent(self.keys.death(node.incarnation))];
+        let absent = [key.clone(), self.keys.death(node.incarnation), self.keys.confirmed(node.incarnation)];
+        let conditions = absent.iter().map(Condition::absent).collect();
         let (has_joined, found) = transact(&self.db, conditions, then, otherwise).await?;
         let owner = found.first().cloned().flatten();
         // The response to an earlier attempt may have been lost.

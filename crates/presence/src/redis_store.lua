@@ -1,10 +1,10 @@
 -- Executes one request of a process, and returns the changes since its last one. The server runs the script atomically, and only its clock counts.
 -- `table.rs` does the same in memory, and has the reasons.
 --
--- KEYS: nodes (ID to incarnation), deadlines (IDs by time), deaths (incarnation to ID), unclaimed (deaths in order), claims (death to claim), changes (last ones), state (time, version, timeout of the nodes).
+-- KEYS: nodes (ID to incarnation), deadlines (IDs by time), deaths (incarnation to ID), unclaimed (deaths in order), claims (death to claim), confirmed (deaths by time), changes (last ones), state (time, version, timeout of the nodes).
 -- ARGV: timeout in ms, last version that the process has seen, request, ID and incarnation of the node, detail of the request.
 if redis.replicate_commands then redis.replicate_commands() end
-local nodes, deadlines, deaths, unclaimed, claims, changes, state = unpack(KEYS)
+local nodes, deadlines, deaths, unclaimed, claims, confirmed, changes, state = unpack(KEYS)
 local timeout, seen, request, id, incarnation, detail = unpack(ARGV)
 local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
@@ -63,7 +63,7 @@ end
 local outcome = {'done'}
 if request == 'join' then
   local owner = redis.call('HGET', nodes, id)
-  if not owner and redis.call('HEXISTS', deaths, incarnation) == 1 then
+  if not owner and (redis.call('HEXISTS', deaths, incarnation) == 1 or redis.call('ZSCORE', confirmed, incarnation)) then
     outcome = {'unknown'}
   elseif not owner then
     redis.call('HSET', nodes, id, incarnation)
@@ -93,6 +93,8 @@ elseif request == 'confirm' then
   redis.call('HDEL', deaths, detail)
   redis.call('HDEL', claims, detail)
   redis.call('ZREM', unclaimed, detail)
+  for _, old in ipairs(redis.call('ZRANGEBYSCORE', confirmed, '-inf', now - 3600000)) do redis.call('ZREM', confirmed, old) end
+  redis.call('ZADD', confirmed, now, detail)
 elseif request == 'leave' and is_up() then
   remove(id, incarnation)
   publish('left', id, incarnation, 0)

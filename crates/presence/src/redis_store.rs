@@ -13,7 +13,7 @@ use crate::{
 
 const SCRIPT: &str = include_str!("redis_store.lua");
 /// The script's keys, in the order that it expects.
-const KEYS: [&str; 7] = ["nodes", "deadlines", "deaths", "unclaimed", "claims", "changes", "state"];
+const KEYS: [&str; 8] = ["nodes", "deadlines", "deaths", "unclaimed", "claims", "confirmed", "changes", "state"];
 /// Error codes that only an operator can fix.
 const REFUSALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
 
@@ -79,7 +79,7 @@ struct Connection {
 #[derive(Clone)]
 struct Server {
     client: Client,
-    keys: [String; 7],
+    keys: [String; KEYS.len()],
     timeout: Duration,
     allow_weaker_durability: bool,
 }

@@ -7,6 +7,10 @@ use tokio::time::Instant;
 
 use crate::{Event, Incarnation, Node, Options, Result};
 
+/// Minimum time for which a store remembers a confirmed death, so that a repeated [`Request::Join`] cannot register
+/// that incarnation again. `redis_store.lua` has the same number.
+pub(crate) const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
+
 /// A store implementation.
 pub(crate) trait Backend: Send + Sync {
     /// Returns a session for one process. It connects with its first request.
@@ -49,7 +53,7 @@ pub(crate) enum Request {
     Claim { node: Node, sequence: u64 },
     /// Releases a claimed death, so that any process can claim it.
     Release { node: Node, death: Incarnation },
-    /// Deletes a death.
+    /// Marks a death as handled.
     Confirm(Incarnation),
     /// Removes a node that is shutting down.
     Leave(Node),

@@ -1,4 +1,4 @@
-//! Registered nodes and unconfirmed deaths in memory. `redis_store.lua` does the same on a Redis server.
+//! Registered nodes and their deaths in memory. `redis_store.lua` does the same on a Redis server.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     Event, Incarnation, Node,
-    session::{News, Outcome, Reply, Request, Update},
+    session::{CONFIRMED_TTL, News, Outcome, Reply, Request, Update},
 };
 
 /// Number of changes that are kept for slow processes.
@@ -20,6 +20,8 @@ const DEATHS_MAX: usize = 10_000;
 pub(crate) struct Table {
     nodes: BTreeMap<String, Registration>,
     deaths: BTreeMap<Incarnation, Unconfirmed>,
+    /// Confirmed deaths, and when each may be forgotten.
+    confirmed: BTreeMap<Incarnation, i64>,
     /// Recent changes. The newest is numbered `version`.
     changes: VecDeque<Event>,
     version: u64,
@@ -100,7 +102,7 @@ impl Table {
                 }
                 Some(_) => {}
                 // The response to an earlier attempt was lost, and the node was declared dead since.
-                None if self.deaths.contains_key(&node.incarnation) => return Outcome::Unknown,
+                None if self.has_died(node.incarnation) => return Outcome::Unknown,
                 None => {
                     let registration = Registration { incarnation: node.incarnation, deadline };
                     self.nodes.insert(node.id.clone(), registration);
@@ -119,7 +121,11 @@ impl Table {
                     death.claim.take_if(|(claimer, _)| *claimer == node.incarnation);
                 }
             }
-            Request::Confirm(death) => drop(self.deaths.remove(death)),
+            Request::Confirm(death) => {
+                self.deaths.remove(death);
+                self.confirmed.retain(|_, until| *until > self.time);
+                self.confirmed.insert(*death, self.time + CONFIRMED_TTL.as_millis() as i64);
+            }
             Request::Leave(node) => {
                 if self.is_up(node) {
                     self.remove(node);
@@ -132,6 +138,10 @@ impl Table {
 
     fn is_up(&self, node: &Node) -> bool {
         self.nodes.get(&node.id).is_some_and(|found| found.incarnation == node.incarnation)
+    }
+
+    fn has_died(&self, incarnation: Incarnation) -> bool {
+        self.deaths.contains_key(&incarnation) || self.confirmed.contains_key(&incarnation)
     }
 
     /// Removes a node, and releases its claims.

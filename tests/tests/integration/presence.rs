@@ -199,13 +199,18 @@ async fn each_of_50_killed_processes_is_reported_once_on_redis() {
 struct Requests(Redis);
 
 impl Requests {
+    /// Sends a request of incarnation 1 of node `a`.
+    fn execute(&self, timeout: &str, request: &str, detail: &str) {
+        const SCRIPT: &str = include_str!("../../../crates/presence/src/redis_store.lua");
+        let keys = ["8", "nodes", "deadlines", "deaths", "unclaimed", "claims", "confirmed", "changes", "state"];
+        let arguments = [timeout, "", request, "a", "1", detail];
+        self.0.command(&[&["EVAL", SCRIPT], &keys[..], &arguments].concat()).unwrap();
+    }
+
     /// Returns the time until the process is declared dead, in ms.
     fn send(&self, timeout: &str, request: &str) -> i64 {
-        const SCRIPT: &str = include_str!("../../../crates/presence/src/redis_store.lua");
         const REMAINING: &str = "return redis.call('ZSCORE', 'deadlines', 'a') - redis.call('TIME')[1] * 1000";
-        let keys = ["7", "nodes", "deadlines", "deaths", "unclaimed", "claims", "changes", "state"];
-        let arguments = [timeout, "", request, "a", "1", "up"];
-        self.0.command(&[&["EVAL", SCRIPT], &keys[..], &arguments].concat()).unwrap();
+        self.execute(timeout, request, "up");
         let remaining = self.0.command(&["EVAL", REMAINING, "0"]).unwrap();
         remaining.trim().strip_prefix(':').and_then(|number| number.parse().ok()).expect(&remaining)
     }
@@ -217,6 +222,23 @@ fn repeated_registration_on_redis_is_a_heartbeat() {
     let requests = Requests(Redis::start());
     assert!(requests.send("30000", "join") <= 31_000);
     assert!(requests.send("60000", "join") > 31_000);
+}
+
+#[test]
+fn registration_on_redis_is_refused_until_the_confirmed_death_is_forgotten() {
+    require!(has_redis());
+    let requests = Requests(Redis::start());
+    let is_registered_after_joining = || {
+        requests.execute("60000", "join", "up");
+        requests.0.command(&["HEXISTS", "nodes", "a"]).unwrap().trim() == ":1"
+    };
+    requests.execute("60000", "confirm", "1");
+    requests.execute("60000", "confirm", "2");
+    assert!(!is_registered_after_joining());
+    // The first confirmation is now old, and the next one removes it.
+    requests.0.command(&["ZINCRBY", "confirmed", "-3600000", "1"]).unwrap();
+    requests.execute("60000", "confirm", "3");
+    assert!(is_registered_after_joining());
 }
 
 #[test]

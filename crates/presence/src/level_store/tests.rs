@@ -114,6 +114,17 @@ async fn death_is_dropped_at_the_limit_together_with_its_claim() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn confirmed_death_leaves_no_key_after_an_hour() {
+    let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
+    let mut session = LevelSession::new(kv.clone(), &Options::default());
+    send(&mut session, Request::Confirm(Incarnation(1))).await;
+    let db = Level::new(kv);
+    assert_eq!(db.count(Prefix("!presence!")).await, Ok(1));
+    sleep(Duration::from_secs(3601)).await;
+    assert_eq!(db.count(Prefix("!presence!")).await, Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn lease_lasts_while_the_keys_are_loaded() {
     let kv: Arc<dyn Kv> = Arc::new(SlowKv(Arc::new(MemoryKv::new())));
     let node = node("a", 1);

@@ -19,6 +19,7 @@ const IS_BACK: &str = " back";
 /// | `alive/ID` | The node's lease. The key expires with it. |
 /// | `death/INCARNATION` | The dead node's ID |
 /// | `claim/INCARNATION` | A claim on a death. It lapses when the claiming node is no longer registered. |
+/// | `confirmed/INCARNATION` | Empty. The death was confirmed. The key has a TTL. |
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
     prefix: Vec<u8>,
@@ -52,6 +53,10 @@ impl Keys {
 
     pub(super) fn claim(&self, incarnation: Incarnation) -> Vec<u8> {
         self.key("claim", &incarnation.to_string())
+    }
+
+    pub(super) fn confirmed(&self, incarnation: Incarnation) -> Vec<u8> {
+        self.key("confirmed", &incarnation.to_string())
     }
 
     /// Splits a key into its kind and name.

@@ -54,6 +54,16 @@ fn oldest_death_is_dropped_at_the_limit() {
     assert!(!table.deaths.contains_key(&Incarnation(10)) && table.deaths.contains_key(&Incarnation(11)));
 }
 
+#[test]
+fn confirmed_death_is_forgotten_after_an_hour() {
+    let mut table = Table::default();
+    for (now, number) in [(0, 1), (1, 2), (3_600_000, 3)] {
+        call(&mut table, now, Request::Confirm(node(number).incarnation));
+    }
+    assert_eq!(call(&mut table, 3_600_000, join(1)).outcome, Outcome::Done);
+    assert_eq!(call(&mut table, 3_600_000, join(2)).outcome, Outcome::Unknown);
+}
+
 /// Event that must not lead to deaths.
 #[derive(Clone, Debug)]
 enum Disturbance {

@@ -54,6 +54,26 @@ async fn process_that_died_before_its_registration_succeeds_gets_another_incarna
 }
 
 #[tokio::test(start_paused = true)]
+async fn incarnation_whose_death_was_confirmed_does_not_register_again() {
+    for store in stores() {
+        let other = join(&store, "a").await;
+        let link = Link::new(&store);
+        link.cut_after(|request| matches!(request, Request::Join { .. }));
+        let handle = async {
+            let death = next_death(&other).await;
+            let dead = death.node().clone();
+            death.confirm().await.unwrap();
+            link.cut(false);
+            dead
+        };
+        let linked = link.store();
+        let (presence, dead) = tokio::join!(join(&linked, "b"), handle);
+        assert_ne!(presence.node(), dead);
+        expect_no_death(&other).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn observer_with_a_shorter_timeout_declares_no_live_process_dead() {
     for store in stores() {
         let early = Link::new(&store);

@@ -13,8 +13,8 @@ mod exposure;
 mod following;
 mod large_keys;
 mod moving;
-#[cfg(target_os = "linux")]
 mod nodejs_names;
+#[cfg(target_os = "linux")]
 mod open_files;
 mod partial_failures;
 mod partial_restore;

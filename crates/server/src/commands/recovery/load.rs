@@ -234,7 +234,8 @@ async fn put_absent(level: &Level, batch: &mut Vec<Record>) -> Result<(), Error>
 ///
 /// A rejected collection does not keep out the others, because a second run would stop at it again.
 async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: Stored) -> Outcome<Stored> {
-    let (mut last_rejection, mut left_out) = (None, 0);
+    let mut last_rejection = None;
+    let mut left_out = 0;
     while let Some(Written { stored: more, kept, rejected, .. }) =
         writer.write_batch().await.map_err(|failure| interrupted(failure, stored))?
     {
@@ -248,7 +249,8 @@ async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: Stored)
         }
     }
     let Some(failure) = last_rejection else { return Ok(stored) };
-    let (stored, left_out) = (count(stored.keys, "key", "keys"), count(left_out, "collection", "collections"));
+    let stored = count(stored.keys, "key", "keys");
+    let left_out = count(left_out, "collection", "collections");
     Err(failure.hint(format!("{stored} stored, and {left_out} left out.")))
 }
 
